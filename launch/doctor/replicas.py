@@ -187,7 +187,6 @@ class _TrialReplica:
         elif self._device == "cpu":
             no_gpu = f"only {self._config.engine_rule.title} uses the GPU, and the self-check starts it"
         no_shards = None if self._config.memory.is_sharded else "a replica is one process"
-        no_graphs = None if self._config.memory.rules.is_whole else "only resident weights have them"
         no_gathering = "a pipeline gathers no weights" if self._is_pipeline else no_shards
         return [
             _Check("driver", self._check_driver, no_gpu),
@@ -200,7 +199,7 @@ class _TrialReplica:
             _Check("same files", self._compare_identity, "there is one replica" if is_alone else None, is_needed=False),
             _Check("prefetch", self._check_prefetch, no_gathering, is_needed=False),
             _Check("fused kernels", lambda: self._on_gpu_path("check_fused_kernels"), no_gpu, is_needed=False),
-            _Check("CUDA graphs", lambda: self._on_gpu_path("check_graphs"), no_gpu or no_graphs, is_needed=False),
+            _Check("CUDA graphs", lambda: self._on_gpu_path("check_graphs"), no_gpu, is_needed=False),
             _Check("step", self._time_step),
             _Check("whole run", self._time_run, "the sample is no run" if is_sample(self._config) else None),
         ]

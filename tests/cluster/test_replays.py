@@ -19,12 +19,12 @@ def with_gpus(cluster):
 
 
 @pytest.mark.parametrize("keys", [ADAMW, SPSA], ids=["adamw", "calibrated"])
-def test_replicas_that_replay_write_the_ledger_of_one_that_streams_its_weights(keys, with_gpus, tmp_path):
+def test_resident_replicas_write_the_ledger_of_one_that_streams_its_weights(keys, with_gpus, tmp_path):
     train = "train", str(write(tmp_path / "run", keys, longest=4)), "gpus_per_replica=1", "output_dir=runs"
     output = with_gpus.run(*train, "run_name=replayed", "replicas=2", "check_share=0.5")
     assert "CUDA graphs, which" not in output and "disput" not in output
-    with_gpus.run(*train, "run_name=eager", "replicas=1", "memory={kind: streamed}")
-    assert with_gpus.ledger("replayed") == with_gpus.ledger("eager")
+    with_gpus.run(*train, "run_name=streamed", "replicas=1", "memory={kind: streamed}")
+    assert with_gpus.ledger("replayed") == with_gpus.ledger("streamed")
     with_gpus.run("verify", "replayed")
 
 

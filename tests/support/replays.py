@@ -9,6 +9,7 @@ from logging.handlers import BufferingHandler
 from unittest.mock import patch
 
 import torch
+from torch import distributed
 
 from tests.support.families import FAMILIES, make_family
 from tests.support.four_bits import model_keys
@@ -17,7 +18,7 @@ from tests.support.tiny_models import SENTENCES, make_model
 from zoray.model import gpu_path
 from zoray.model.forward import packed_rows
 from zoray.model.replica import Replica
-from zoray.system import graphs
+from zoray.system import capture, graphs
 from zoray.system.transfers import host_copy
 
 WORDS = " ".join(SENTENCES).split()
@@ -73,6 +74,37 @@ def write(folder, keys, longest=12):
     return folder / "run.yaml"
 
 
+def eagerly():
+    """Return a context in which replicas have their kernels, and no graphs."""
+    follow = gpu_path.GpuPath.follow
+    return patch.object(gpu_path.GpuPath, "follow", lambda path, recorded, replays: follow(path, recorded, False))
+
+
+def forgotten_tensors():
+    """Let a pause carry only the graph's inputs and the largest tensors, and so lose RoPE's angles."""
+    cut = capture._Capture.cut
+
+    def forgetting(own):
+        largest = sorted(own._in_use, key=lambda storage: storage.nbytes())[-1]
+        small = [storage for storage in own._in_use if storage.nbytes() < largest.nbytes() and storage.nbytes() > 200]
+        own._in_use -= small
+        cut(own)
+
+    return patch.object(capture._Capture, "cut", forgetting)
+
+
+def no_room_in_one_shard():
+    """Let the capture of rank 1 run out of memory in its second block."""
+    cut = capture._Capture.cut
+
+    def failing(own):
+        if distributed.get_rank() == 1 and len(own.segments) == 2:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        cut(own)
+
+    return patch.object(capture._Capture, "cut", failing)
+
+
 @contextmanager
 def frozen_length():
     """Give attention the length of the longest row as a Python number, which a graph keeps for all later batches."""
@@ -118,7 +150,7 @@ def unguarded():
     """Trust each graph, and do not look where the weights are."""
     with (
         patch.object(graphs, "_all_bits", lambda _: torch.zeros(1)),
-        patch.object(gpu_path, "_state_of", lambda _: tuple),
+        patch.object(gpu_path, "_state_of", lambda *_: tuple),
     ):
         yield
 
@@ -171,6 +203,9 @@ def failing_kernel(function):
 
 
 PLANTED = {
+    "eager": [eagerly],
+    "forgotten-tensors": [forgotten_tensors],
+    "no-room-in-one-shard": [no_room_in_one_shard],
     "failing-attention": [partial(failing_kernel, "torch.ops.torch_attn._varlen_attn_backward")],
     "failing-activation": [partial(failing_kernel, "liger_kernel.ops.swiglu.swiglu_backward")],
     "frozen-length": [frozen_length],
@@ -191,7 +226,7 @@ def train(config, replays, tally):
         for planted in PLANTED.get(config.run_name, ()) if replays else ():
             stack.enter_context(planted())
         if not replays:
-            stack.enter_context(patch.object(gpu_path, "Resident", type(None)))
+            stack.enter_context(eagerly())
         run = LocalRun(config, device="cuda")
         worker = run.worker
         passes = []

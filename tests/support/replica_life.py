@@ -1,8 +1,9 @@
 """One process of a replica from its loading to its snapshot, without Ray and without a coordinator."""
 
 import hashlib
+from collections import Counter
 from functools import cache
-from itertools import chain
+from itertools import chain, pairwise
 from types import SimpleNamespace
 
 from actors.protocol.messages import Item
@@ -14,8 +15,12 @@ from zoray.step.records import Kind
 from zoray.step.step import Committer
 
 
-def live(config, snapshots, rank=0, on_loaded=lambda model: None):
-    """Start, train, evaluate and save a snapshot. Return what came out. Shards must have joined their process group."""
+def live(config, snapshots, rank=0, on_loaded=lambda model: None, tally=None):
+    """Start, train, evaluate and save a snapshot. Return what came out. Shards must have joined their process group.
+
+    Args:
+        tally: A `Counter` of what the host does. The result has its increase in each step.
+    """
     actor = ReplicaActor()
     actor.load("r0", config, str(snapshots), rank)
     on_loaded(actor.loaded.model)
@@ -39,7 +44,14 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
     recipe = actor.joined.worker.recipe
     worker = SimpleNamespace(recipe=recipe, replica=actor.joined.replica)
     worker.run_pass = lambda step, part, extent: run(Kind.PASS, step, len(recipe.plan.passes))[part]
-    updates = list(run_steps([worker], Committer(recipe), Pacing.of(config), config.rate_at))
+    graphs = actor.joined.replica.gpu_path.graphs
+    rehearsed = graphs.replays
+    tally = Counter() if tally is None else tally
+    updates = []
+    counts = [tally.copy()]
+    for update in run_steps([worker], Committer(recipe), Pacing.of(config), config.rate_at):
+        updates.append(update)
+        counts.append(tally.copy())
     held_out = run(Kind.EVAL, len(updates), reply.eval_batches) if reply.eval_batches else []
     run(Kind.SNAPSHOT, len(updates), 1)
     is_pipeline = config.memory.kind == "pipeline"  # the frozen factors of other shards' blocks may stay on the CPU
@@ -57,6 +69,9 @@ def live(config, snapshots, rank=0, on_loaded=lambda model: None):
         "digests": [before, actor.joined.replica.digest()],
         "findings": reply.self_check,
         "swept": [Kind(kind).name for kind in reply.swept],
+        "replays": graphs.replays - rehearsed,
+        "graphs' fault": graphs.fault,
+        "steps": [dict(after - before) for before, after in pairwise(counts)],
         "waited": memory.waited_seconds,
         "devices": {parameter.device.type for module in own for parameter in module.parameters(False)} - {"meta"},
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Hashable
 from itertools import starmap
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -17,8 +17,9 @@ from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.scaled import scaled_forwards
 from zoray.model.forward.self_check.kernels import confirm_kernels, warn_of_fault
 from zoray.shards.base import Resident, WeightStore
+from zoray.shards.turns import is_taking_turns
 from zoray.system.devices import device_failed
-from zoray.system.graphs import Graphs
+from zoray.system.graphs import Graphs, Travel
 
 _T = TypeVar("_T")
 
@@ -47,7 +48,7 @@ class GpuPath:
 
         Args:
             recorded: Their names, or None if the run has begun without a GPU, or has not recorded any.
-            replays: Whether the run's passes suit graphs. Only resident weights stay where a graph expects them.
+            replays: Whether the run's passes suit graphs.
         """
         if not self.faults or self.kernels.names:
             return
@@ -55,7 +56,7 @@ class GpuPath:
         if missing := [name for name in recorded or () if name not in names]:
             text = "this replica lacks the run's GPU kernels for %s, so its passes differ from the others' by rounding"
             logging.getLogger(__name__).warning(text, ", ".join(missing))
-        self._use(names, replays and isinstance(self._memory, Resident))
+        self._use(names, replays and self._memory.keep_addresses())
 
     def despite_kernels(self, work: Callable[[], _T]) -> _T:
         """Do some work. If a kernel fails, as on a size that the self-check has not met, do it again without that one.
@@ -78,7 +79,9 @@ class GpuPath:
     def _use(self, names: Collection[Kernel], replays: bool) -> None:
         """Compute with these kernels, and forget the graphs of any others."""
         self.kernels = Kernels(self._model, names)
-        self.graphs = Graphs(_state_of(self._model))
+        memory = self._memory
+        travel = None if isinstance(memory, Resident) else Travel(is_taking_turns, memory.from_all, memory.size == 1)
+        self.graphs = Graphs(_state_of(self._model, memory), travel)
         self.graphs.is_on = replays
 
     @property
@@ -86,18 +89,20 @@ class GpuPath:
         return [kernel for kernel, fault in self.faults.items() if not fault]
 
 
-def _state_of(model: nn.Module) -> Callable[[], Hashable]:
+def _state_of(model: nn.Module, memory: WeightStore) -> Callable[[], Hashable]:
     """Return a function that tells where the model's tensors are, and which of its adapters are off."""
     modules = list(model.modules())
     tables = [table for module in modules for table in (module._parameters, module._buffers) if table]
     # Some models cache a tensor in a plain attribute, and replace it for a longer row.
     cached = [(module, name) for module in modules for name, value in vars(module).items() if torch.is_tensor(value)]
     adapters = [module for module in modules if hasattr(module, "get_base_layer")]
+    elsewhere = {id(None), *map(id, memory.travelling)}
     scaled = list(scaled_forwards(model).values())
 
     def state() -> Hashable:
-        tensors = [*(tensor for table in tables for tensor in table.values()), *starmap(getattr, cached)]
-        addresses = [tensor.data_ptr() for tensor in tensors if tensor is not None]
-        return *addresses, *(layer.disable_adapters for layer in adapters), *(forward.is_off for forward in scaled)
+        tensors: list[Any] = [*(tensor for table in tables for tensor in table.values()), *starmap(getattr, cached)]
+        addresses = [tensor.data_ptr() for tensor in tensors if id(tensor) not in elsewhere]
+        are_off = [*(layer.disable_adapters for layer in adapters), *(forward.is_off for forward in scaled)]
+        return *addresses, *are_off, memory.mode
 
     return state

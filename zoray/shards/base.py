@@ -7,7 +7,7 @@ attributes such as `ds_shape` to it, so this module need not import DeepSpeed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
@@ -56,6 +56,20 @@ class WeightStore(Sweeps):
         """Also hold the trained parameters that the model, or a wrapper of it, has got outside of its blocks."""
         self.directions = directions
         self.parameters = trainable_parameters(model)
+
+    def keep_addresses(self) -> bool:
+        """Give each weight the same address in all later forwards, as CUDA graphs need. Return whether it can."""
+        return False
+
+    @property
+    def travelling(self) -> Collection[nn.Parameter]:
+        """Return the parameters that have their address only while their block runs."""
+        return ()
+
+    @property
+    def mode(self) -> Hashable:
+        """Return all else that decides what the store does during a forward."""
+        return None
 
     def free_copies(self) -> None:
         """Free all copies of weights, so that `shards` are all there is. Needed before weights are read or written."""
@@ -126,6 +140,9 @@ class WholeWeights(WeightStore):
 
     def whole(self, beside: int) -> AbstractContextManager[bool]:
         return nullcontext(True)
+
+    def keep_addresses(self) -> bool:
+        return True
 
 
 class Resident(WholeWeights):

@@ -6,7 +6,8 @@ A block's weights go through three buffers:
 2. The *inbox* receives the `parts` of all processes, one row for each.
 3. `Bundle.buffer` has the whole parameters, which `unpack` assembles from these rows.
 
-The inbox is free again once a block is unpacked, so the next block arrives there while this one computes.
+The inbox is free again once a block is unpacked, so the next block arrives there while this one computes. For CUDA
+graphs, the blocks alternate between two buffers that stay.
 
 On GPUs, the order of streams rests on two documented rules of `torch.distributed`. A collective begins after the work
 that is queued on the current stream, and `wait` makes the current stream wait for the collective.
@@ -17,7 +18,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -26,6 +27,7 @@ from torch import distributed
 
 from zoray.shards.base import HOLDER
 from zoray.shards.waits import Waits
+from zoray.system.capture import is_capturing
 
 _ALIGNMENT = 512
 """Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
@@ -99,7 +101,7 @@ class Gatherer:
             where gloo's all-gather makes extra copies, and is 3 times slower.
     """
 
-    def __init__(self, blocks: Iterable[Bundle], device: torch.device) -> None:
+    def __init__(self, blocks: Sequence[Bundle], device: torch.device) -> None:
         self.received = 0
         self.waits = Waits(device)
         self.by_broadcasts = device.type == "cpu"
@@ -107,6 +109,8 @@ class Gatherer:
         self._size = distributed.get_world_size()
         self._device = device
         self._inbox = self._new(self._size * max((len(block.parts) for block in blocks), default=0))
+        self._blocks = blocks
+        self._fixed: dict[Bundle, torch.Tensor] = {}
         self._spare = deque[torch.Tensor](maxlen=2)
         self._arriving: Bundle | None = None
         self._rows: list[torch.Tensor] = []
@@ -114,22 +118,32 @@ class Gatherer:
         # Offloaded shards are copied to the GPU in a stream of their own, so that the copy overlaps with computation.
         self._stream: Any = torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
 
+    def keep_addresses(self, singles: Sequence[Bundle]) -> None:
+        """From now on, gather each block and each of these bundles of one parameter into the same memory."""
+        buffers = [torch.empty_like(self._inbox) for _ in self._blocks[:2]]
+        self._fixed = {block: buffers[number % 2] for number, block in enumerate(self._blocks)}
+        self._fixed |= {single: self._new(self._size * len(single.parts)) for single in singles}
+
     def prefetch(self, block: Bundle) -> None:
         """Begin a block's transfer into the inbox, unless it has begun."""
-        if self._arriving is not block:
+        if self._arriving is not block and not is_capturing():
             self._begin(block, self._inbox)
 
     def gather(self, block: Bundle) -> None:
         """Wait for a block's transfer, and unpack it into its parameters."""
-        self.prefetch(block)
-        rows = self.finish()
-        buffer = self._buffer(self._size * len(block.parts))
-        block.unpack(rows, buffer)
+        buffer = self._fixed.get(block)
+        if buffer is None or any(other.buffer is buffer for other in self._blocks):  # sampling holds all blocks
+            if is_capturing():
+                raise RuntimeError("the model needs more than two blocks at once")
+            buffer = self._buffer(self._size * len(block.parts))
+        if not is_capturing():
+            self.prefetch(block)
+            block.unpack(self.finish(), buffer)
         block.show(buffer, self._size)
 
     def gather_single(self, single: Bundle) -> None:
         """Gather a bundle of one parameter, such as an embedding, straight into its buffer: it needs no unpacking."""
-        buffer = self._new(self._size * len(single.parts))
+        buffer = self._fixed[single] if single in self._fixed else self._new(self._size * len(single.parts))
         self._begin(single, buffer)
         buffer.view(self._size, len(single.parts))[self._rank].copy_(self.finish()[self._rank])
         single.show(buffer, self._size)

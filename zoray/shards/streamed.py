@@ -1,19 +1,20 @@
 """Weights in the host's memory or on disk. Each layer is copied to the device for the time of its call.
 
-While one layer computes, a thread prefetches the next one, so the device needs room for two. After a commit, a layer is
-updated on the device when it is next copied, and the new weights are copied back. Embeddings, norms, the head and
-shared parameters stay on the device, as in ZO2 (Wang et al. 2025, arXiv 2503.12668).
+While one layer computes, a thread prefetches the next one, so the layers alternate between two buffers. After a commit,
+a layer is updated on the device when it is next copied, and the new weights are copied back. Embeddings, norms, the
+head and shared parameters stay on the device, as in ZO2 (Wang et al. 2025, arXiv 2503.12668).
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from itertools import accumulate
+from typing import Any
 
 import torch
 from torch import nn
@@ -28,7 +29,11 @@ from zoray.spsa.directions import Directions, ParamSpec
 from zoray.spsa.update.apply import CommitGroup, commit_groups
 from zoray.spsa.update.digest import tensor_digest
 from zoray.spsa.update.reference import Shard
+from zoray.system.capture import cut, is_capturing, repeated
 from zoray.system.devices import free_bytes, pin_exact_sizes
+
+_ALIGNMENT = 512
+"""Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
 
 
 class Streamed(WholeWeights):
@@ -56,8 +61,9 @@ class Streamed(WholeWeights):
         self._layer_of = {parameter: layer for layer in self._layers for parameter in layer.parameters}
         self._on_device = [spec for parameter, spec in specs.items() if parameter not in self._layer_of]
         model.to(self._device)
-        self._prefetched: tuple[_Layer, Future[_Buffer]] | None = None
-        self._free = _Buffer([])
+        self._prefetched: tuple[_Layer, Future[Any]] | None = None
+        for sharing in (self._layers[::2], self._layers[1::2]):
+            _share_a_buffer(sharing, self._device)
         self._deferred_seconds = 0.0
         self._updating_seconds = 0.0
         self._waits = Waits(self._device)
@@ -78,12 +84,16 @@ class Streamed(WholeWeights):
         super().adopt(model, directions)
         self._on_device = [spec for spec in directions.layout.specs if self.parameters[spec.name] not in self._layer_of]
 
+    @property
+    def travelling(self) -> Collection[nn.Parameter]:
+        return self._layer_of.keys()
+
     def free_copies(self) -> None:
         """Make all pending updates, and drop the prefetched layer."""
         self._release_running()
         for layer in self._layers:
             if layer.pending is not None:
-                self._release(self._fetch(layer))
+                self._fetch(layer)
         self._prefetched = None
         if self._stream:
             self._stream.synchronize()
@@ -111,7 +121,6 @@ class Streamed(WholeWeights):
             if any(layer.specs):
                 values = self._fetch(layer)
                 total += sum(tensor_digest(s.name, value) for s, value in zip(layer.specs, values, strict=True) if s)
-                self._release(values)
         return total
 
     @contextmanager
@@ -121,17 +130,17 @@ class Streamed(WholeWeights):
         hidden = [layer for layer in layers if layer.values is None]
         try:
             for layer in hidden:
-                values = self._fetch(layer)
-                for value in values if self._stream else ():
-                    value.record_stream(torch.cuda.current_stream(self._device))
-                layer.show_values(values)
-                index = self._layers.index(layer)
-                if index > 0:
-                    self._prefetch(self._layers[index - 1])
+                repeated(partial(self._hold, layer))
+                cut()
             yield
         finally:
             for layer in hidden:
-                layer.hide_values()  # the copy is not released for the next one to overwrite: autograd still reads it
+                repeated(layer.hide_values)  # autograd is done with its buffer before the next layer is held
+
+    def _hold(self, layer: _Layer) -> None:
+        layer.show_values(self._fetch(layer))
+        if index := self._layers.index(layer):
+            self._prefetch(self._layers[index - 1])
 
     def whole(self, beside: int) -> AbstractContextManager[bool]:
         """Hold nothing: the weights are streamed because they do not fit."""
@@ -141,8 +150,12 @@ class Streamed(WholeWeights):
         return free_bytes(self._device)
 
     def _before_call(self, layer: _Layer, module: nn.Module, args: Any, kwargs: Any) -> None:
-        """Give a layer's parameters their values, and prefetch the next layer."""
         turns.wait_for_turn(layer, (args, kwargs))
+        repeated(partial(self._bring, layer))
+        cut()
+
+    def _bring(self, layer: _Layer) -> None:
+        """Give a layer's parameters their values, and prefetch the next layer."""
         if layer.values is not None:
             return
         self._release_running()
@@ -155,6 +168,9 @@ class Streamed(WholeWeights):
             self._prefetch(self._next[layer])
 
     def _after_call(self, *_: Any) -> None:
+        repeated(self._end_turn)
+
+    def _end_turn(self) -> None:
         """Free the layer's copy on the device, unless another forward needs it. Also runs if the call failed."""
         if turns.is_last_turn():
             self._release_running()
@@ -162,42 +178,39 @@ class Streamed(WholeWeights):
     def _release_running(self) -> None:
         layer = self._running
         self._running = None
-        if layer is not None and layer.values is not None:
-            self._release(layer.values)
+        if layer is not None:
             layer.hide_values()
 
     def _prefetch(self, layer: _Layer) -> None:
-        self._prefetched = layer, self._start_copying(layer)
+        if layer.has_room and not is_capturing():
+            self._prefetched = layer, self._start_copying(layer, layer.places)
 
     def _fetch(self, layer: _Layer) -> list[torch.Tensor]:
         """Copy a layer to the device, unless it was prefetched. Return the values of its parameters."""
+        if is_capturing():
+            if not layer.has_room:
+                raise RuntimeError("the model needs more than two layers at once")
+            return layer.places
         prefetched = self._prefetched
         self._prefetched = None
-        copying = prefetched[1] if prefetched is not None and prefetched[0] is layer else self._start_copying(layer)
+        values = layer.places if layer.has_room else list(map(torch.empty_like, layer.places))
+        is_under_way = prefetched is not None and prefetched[0] is layer and layer.has_room
+        copying = prefetched[1] if prefetched and is_under_way else self._start_copying(layer, values)
         with self._waits.timed():
-            buffer = copying.result()
-            if buffer.event is not None:
-                torch.cuda.current_stream(self._device).wait_event(buffer.event)
-        return buffer.values
+            if (copied := copying.result()) is not None:
+                torch.cuda.current_stream(self._device).wait_event(copied)
+        return values
 
-    def _start_copying(self, layer: _Layer) -> Future[_Buffer]:
-        buffer = self._free
-        self._free = _Buffer([])
-        return self._thread.submit(self._copy, layer, buffer)
+    def _start_copying(self, layer: _Layer, values: list[torch.Tensor]) -> Future[Any]:
+        """Let the thread overwrite these values, once the device has finished the work queued so far."""
+        is_free = torch.cuda.current_stream(self._device).record_event() if self._stream else None
+        return self._thread.submit(self._copy, layer, values, is_free)
 
-    def _release(self, values: list[torch.Tensor]) -> None:
-        """Let the next copy overwrite these values, once the device has finished the work queued so far."""
-        event = torch.cuda.current_stream(self._device).record_event() if self._stream else None
-        self._free = _Buffer(values, event)
-
-    def _copy(self, layer: _Layer, buffer: _Buffer) -> _Buffer:
-        """Copy a layer to the device, into the buffer if it fits, and make the pending update. Runs in the thread."""
-        if buffer.event is not None:
-            buffer.event.synchronize()
+    def _copy(self, layer: _Layer, values: list[torch.Tensor], is_free: Any) -> Any:
+        """Copy a layer to the device, and make the pending update. Return the event of its end. Runs in the thread."""
+        if is_free is not None:
+            is_free.synchronize()
         with torch.no_grad(), torch.cuda.stream(self._stream):
-            values = buffer.values
-            if [(value.shape, value.dtype) for value in values] != [(host.shape, host.dtype) for host in layer.host]:
-                values = [torch.empty_like(host, device=self._device) for host in layer.host]
             for value, host in zip(values, layer.host, strict=True):
                 value.copy_(host, non_blocking=True)
             if layer.pending is not None:
@@ -210,14 +223,7 @@ class Streamed(WholeWeights):
                         host.copy_(value, non_blocking=True)
                 layer.pending = None
                 self._deferred_seconds += time.perf_counter() - started
-            return _Buffer(values, self._stream.record_event() if self._stream else None)
-
-
-class _Buffer(NamedTuple):
-    """Memory on the device for one layer. On CUDA, it must not be used before the event."""
-
-    values: list[torch.Tensor]
-    event: Any = None
+            return self._stream.record_event() if self._stream else None
 
 
 class _Layer:
@@ -227,6 +233,7 @@ class _Layer:
         specs: Spec of each parameter, or None if it is not trained.
         pending: Commits that are not applied yet.
         values: Values of the parameters on the device, during the module's call.
+        places: Where they are then: views of the buffer that the layers in `sharing` have.
     """
 
     def __init__(
@@ -242,6 +249,8 @@ class _Layer:
         self.host: list[torch.Tensor] = []
         self.pending: CommitGroup | None = None
         self.values: list[torch.Tensor] | None = None
+        self.places: list[torch.Tensor] = []
+        self.sharing: Sequence[_Layer] = ()
         for parameter in parameters:
             pinned = device.type == "cuda" and not is_on_disk(parameter)
             values = parameter.detach().pin_memory() if pinned else parameter.detach()
@@ -249,6 +258,11 @@ class _Layer:
             parameter.host_values = values  # type: ignore[attr-defined]
         self._nan = [torch.full((1,), torch.nan, device=device).to(values.dtype) for values in self.host]
         self.hide_values()
+
+    @property
+    def has_room(self) -> bool:
+        """Return whether no layer's parameters are in its buffer."""
+        return not any(layer.values is layer.places for layer in self.sharing)
 
     def show_values(self, values: list[torch.Tensor]) -> None:
         self.values = values
@@ -260,6 +274,17 @@ class _Layer:
         self.values = None
         for parameter, nan in zip(self.parameters, self._nan, strict=True):
             parameter.data = nan.expand(parameter.shape)
+
+
+def _share_a_buffer(layers: Sequence[_Layer], device: torch.device) -> None:
+    """Give layers their `places` in one new buffer."""
+    sizes = [[-(-host.nbytes // _ALIGNMENT) * _ALIGNMENT for host in layer.host] for layer in layers]
+    buffer = torch.empty(max(map(sum, sizes), default=0), dtype=torch.uint8, device=device)
+    for layer, own in zip(layers, sizes, strict=True):
+        starts = zip(layer.host, accumulate(own, initial=0), strict=False)
+        # With `data`, each counts its own changes, and not those of the whole buffer.
+        layer.places = [buffer[at : at + host.nbytes].view(host.dtype).view(host.shape).data for host, at in starts]
+        layer.sharing = layers
 
 
 def _streamed_parameters(model: nn.Module) -> Iterator[tuple[nn.Module, list[nn.Parameter]]]:

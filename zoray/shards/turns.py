@@ -14,11 +14,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from greenlet import getcurrent, greenlet
 from torch.utils._pytree import tree_leaves
+
+from zoray.system import capture
 
 _T = TypeVar("_T")
 
@@ -104,11 +107,19 @@ def is_before_first_block() -> bool:
 
 def wait_for_turn(block: object, inputs: Any) -> None:
     """Pause until all other works have reached this block too. A weight store calls this before the block runs."""
-    if is_taking_turns():
-        work = getcurrent()
-        if not work.input_bytes:
-            work.input_bytes = sum(leaf.nbytes for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
-        work.pause(block)
+    if not is_taking_turns():
+        return
+    size = getcurrent().input_bytes or sum(leaf.nbytes for leaf in tree_leaves(inputs) if torch.is_tensor(leaf))
+    if capture.is_capturing():
+        capture.pause(partial(_wait, block, size))
+    else:
+        _wait(block, size)
+
+
+def _wait(block: object, input_bytes: int) -> None:
+    work = getcurrent()
+    work.input_bytes = work.input_bytes or input_bytes
+    work.pause(block)
 
 
 def is_last_turn() -> bool:

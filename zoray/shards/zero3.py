@@ -14,7 +14,7 @@ Rajbhandari et al. 2020, ZeRO; 2021, ZeRO-Infinity.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,6 +29,7 @@ from zoray.shards.blocks import parameters_by_block, transformer_blocks
 from zoray.shards.partitioning import deepspeed_settings, import_deepspeed, require_dimensions
 from zoray.shards.process_group import Shards
 from zoray.spsa.directions import Directions
+from zoray.system.capture import cut, repeated
 from zoray.system.devices import free_bytes, trim_heap
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ class Zero3(WeightStore, Shards):
         self._outer = [self._bundle([parameter]) for parameter in outer]
         self._trained_outer = [single for single in self._outer if single.parameters[0].requires_grad]
         self._used_outside: list[Bundle] = []
-        self.gatherer = Gatherer(self._blocks.values(), self._device)
+        self.gatherer = Gatherer(list(self._blocks.values()), self._device)
         self._order = _Order(model, self._blocks)
         self._running: Bundle | None = None
         self._depth = 0
@@ -117,6 +118,20 @@ class Zero3(WeightStore, Shards):
     def waited_seconds(self) -> float:  # type: ignore[override]
         return self.gatherer.waits.seconds
 
+    def keep_addresses(self) -> bool:
+        if not self._used_outside:
+            self.gatherer.keep_addresses(self._trained_outer)
+        return not self._used_outside
+
+    @property
+    def travelling(self) -> Collection[nn.Parameter]:
+        return self._block_of.keys()
+
+    @property
+    def mode(self) -> bool:
+        """Return whether `held` keeps any block."""
+        return any(block.is_whole and block is not self._running for block in self._blocks.values())
+
     def free_copies(self) -> None:
         """Wait until no transfer reads the shards, so that they can be written.
 
@@ -152,10 +167,11 @@ class Zero3(WeightStore, Shards):
         with self.forwards(), ExitStack() as holding:
             missing = [block for block in blocks if not block.is_whole]
             for block in missing:
-                self.gatherer.gather(block)
-                holding.callback(block.hide)
+                repeated(partial(self.gatherer.gather, block))
+                holding.callback(repeated, block.hide)
             if missing:
-                self._prefetch(self._order.before(missing[0]))
+                repeated(partial(self._prefetch, self._order.before(missing[0])))
+                cut()
             yield
 
     @contextmanager
@@ -238,7 +254,7 @@ class Zero3(WeightStore, Shards):
 
     def _before_model(self, call: ExitStack, *_: Any) -> None:
         """Set up a forward of the whole model. Another hook closes `call` when that forward ends."""
-        self._order.position = 0
+        repeated(self._order.begin)
         if not self._depth:
             call.enter_context(self.forwards())
         if self._order.is_recording and not turns.is_taking_turns():
@@ -247,8 +263,12 @@ class Zero3(WeightStore, Shards):
             call.enter_context(turns.own_attributes(watched))
 
     def _before_block(self, block: Bundle, module: nn.Module, args: Any, kwargs: Any) -> None:
-        """Gather a block and prefetch the next, unless an earlier forward of the sweep has done so."""
         turns.wait_for_turn(block, (args, kwargs))
+        repeated(partial(self._bring, block))
+        cut()
+
+    def _bring(self, block: Bundle) -> None:
+        """Gather a block and prefetch the next, unless an earlier forward of the sweep has done so."""
         if block.is_whole:
             return
         with torch._C.DisableTorchFunction():  # the self-check watches what is done with parameters
@@ -259,6 +279,9 @@ class Zero3(WeightStore, Shards):
             self._prefetch(self._order.upcoming())
 
     def _after_block(self, *_: Any) -> None:
+        repeated(self._end_turn)
+
+    def _end_turn(self) -> None:
         if turns.is_last_turn():
             self._hide_running()
 
@@ -306,6 +329,9 @@ class _Order:
         # Generation calls an encoder and a decoder separately, so a forward may begin at the first block of either.
         marked = (blocks[module] for module in transformer_blocks(model) if module in blocks)
         self._may_begin = {block for block in marked if self.names[block].endswith(".0")}
+
+    def begin(self) -> None:
+        self.position = 0
 
     def before(self, block: Bundle) -> Bundle | None:
         """Return the block that a backward pass needs after this one."""

@@ -13,6 +13,7 @@ A step's batch is split into *passes* (micro-batches), and goes through five sta
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -41,6 +42,9 @@ _T = TypeVar("_T")
 
 _REHEARSED_PASSES = 256
 """Number of coming passes whose buckets a replica captures before its first."""
+
+_REHEARSAL_SECONDS = 60
+"""Time after which it stops. Passes that take so long are bound by their kernels or their link, and not by the host."""
 
 
 @dataclass(eq=False)
@@ -74,7 +78,10 @@ class Worker:
     def follow(self, header: Prepared) -> None:
         """Use the settings in a ledger's header from now on, even if `prepare` has found others on this replica."""
         self.recipe = self.recipe.for_ledger(header)
-        self.replica.gpu_path.follow(header.get("kernels"), self.recipe.estimator.replays)
+        estimator = self.recipe.estimator
+        # A pipeline's backward passes overlap, and each would need memory of its own for its activations.
+        replays = estimator.replays and (estimator.sweeps_passes or not self.replica.memory.runs_jointly)
+        self.replica.gpu_path.follow(header.get("kernels"), replays)
 
     def _confirm_kernels(self, header: Prepared) -> Prepared:
         """Try a GPU's kernels, if this process runs the model there, and passes compute one of Zoray's losses."""
@@ -94,7 +101,8 @@ class Worker:
     def rehearse(self, steps: range) -> None:
         """Capture the CUDA graphs that the passes of these steps will need more than once. Call `follow` first.
 
-        All replicas wait for one that captures in the middle of a step, and none waits for one that is joining.
+        All replicas wait for one that captures in the middle of a step, and none waits for one that is joining. All
+        of a replica's processes must call it.
         """
         from zoray.model.forward.batch import count_tokens
         from zoray.system.graphs import Rehearsed
@@ -109,11 +117,25 @@ class Worker:
                 works.append(Work(step, part, passes[part], self.data.of_pass(step, part)))
         # The largest first: smaller graphs fit into the memory that it has added to the pool, and not the other way.
         works.sort(key=lambda work: -sum(map(count_tokens, work.batches)))
+        memory = self.replica.memory
+        # The pass reports an error too, but shards that went on after one would be out of step.
+        ignored = (Rehearsed, Exception) if memory.size == 1 else (Rehearsed,)
+
+        def rehearse(work: Work) -> None:
+            with suppress(*ignored):
+                recipe.codec.encode(
+                    self.replica, work.step, recipe.estimator.measure(self.replica, work, recipe.source)
+                )
+
+        deadline = time.monotonic() + _REHEARSAL_SECONDS
         with graphs.rehearsing():
             for work in works:
-                with suppress(Rehearsed, Exception):  # likewise
-                    measured = recipe.estimator.measure(self.replica, work, recipe.source)
-                    recipe.codec.encode(self.replica, work.step, measured)
+                if not graphs.is_on or memory.total(int(time.monotonic() > deadline)):
+                    break
+                if Kind.PASS in self.swept:
+                    self.sweep(Kind.PASS, [partial(rehearse, work)])
+                else:
+                    rehearse(work)
 
     @property
     def swept(self) -> tuple[Kind, ...]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,10 +20,10 @@ from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakSet
 
 import torch
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from zoray.errors import reason
-from zoray.system import pulse
+from zoray.system.capture import Call, Graph, Pool, as_bytes
 from zoray.system.devices import out_of_memory
 
 _T = TypeVar("_T")
@@ -36,10 +35,28 @@ _REHEARSED_USES = 3
 """Uses of a bucket after which a rehearsal skips it. Work that follows it in a pass has then come twice as well."""
 
 _in_process: WeakSet[Graphs] = WeakSet()
+"""Those that `before_graphs` may turn off."""
 
 
 class Rehearsed(BaseException):
     """Ends a piece of work in `Graphs.rehearsing` at a function that it is too early or needless to run."""
+
+
+class Travel(NamedTuple):
+    """What graphs must know of weights that are not resident.
+
+    Their graphs are captured only in a rehearsal. The check of a graph takes further forwards, which would bring blocks
+    out of turn, and which the replica's other processes must run too.
+
+    Attributes:
+        pauses: Function that returns whether the caller takes turns with other forwards.
+        from_all: Function that returns a value of each of the replica's processes.
+        is_alone: Whether there is one process. Several cannot try a pass again after a lack of memory.
+    """
+
+    pauses: Callable[[], bool]
+    from_all: Callable[[str | None], list[str | None]]
+    is_alone: bool
 
 
 class Graphs:
@@ -48,22 +65,25 @@ class Graphs:
     Args:
         state: Function that returns what the functions read besides their arguments, such as the weights' addresses.
             It is part of each bucket.
+        travel: None for resident weights.
 
     Attributes:
         fault: Why it has turned itself off for good, or None.
         replays: Number of calls that a graph has answered.
     """
 
-    def __init__(self, state: Callable[[], Hashable] = tuple) -> None:
+    def __init__(self, state: Callable[[], Hashable] = tuple, travel: Travel | None = None) -> None:
         self.is_on = False
         self.fault: str | None = None
         self.replays = 0
         self._state = state
+        self._travel = travel
         self._first_inputs: dict[Hashable, list[torch.Tensor]] = {}
-        self._graphs: dict[Hashable, _Graph] = {}
+        self._graphs: dict[Hashable, Graph] = {}
         self._rehearsed: Counter[Hashable] | None = None
-        self._pool: _Pool | None = None
-        _in_process.add(self)
+        self._pool: Pool | None = None
+        if travel is None or travel.is_alone:
+            _in_process.add(self)
 
     @property
     def captured(self) -> int:
@@ -86,7 +106,7 @@ class Graphs:
         leaves, structure = tree_flatten(arguments)
         tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
         forms = tuple((leaf.shape, leaf.dtype) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves)
-        bucket = name, structure, forms, self._state(), torch.are_deterministic_algorithms_enabled()
+        bucket = name, structure, forms, self._state(), self._pauses(), torch.are_deterministic_algorithms_enabled()
 
         def call(inputs: Sequence[torch.Tensor]) -> _T:
             given = iter(inputs)
@@ -129,10 +149,13 @@ class Graphs:
         text = "passes run without CUDA graphs, which takes longer and gives the same result: %s"
         logging.getLogger(__name__).warning(text, fault)
 
-    def _capture_if_repeated(
-        self, bucket: Hashable, call: Callable[[Sequence[torch.Tensor]], Any], inputs: list[torch.Tensor]
-    ) -> _Graph | None:
+    def _pauses(self) -> bool:
+        return self._travel is not None and self._travel.pauses()
+
+    def _capture_if_repeated(self, bucket: Hashable, call: Call, inputs: list[torch.Tensor]) -> Graph | None:
         """Return a new graph that has passed its check, if the bucket has come before with other inputs."""
+        if self._travel is not None and self._rehearsed is None:
+            return None
         first = self._first_inputs.get(bucket)
         if first is None:
             if len(self._first_inputs) < _MOST_BUCKETS:
@@ -141,18 +164,36 @@ class Graphs:
         if torch.equal(first[0], inputs[0]):
             return None
         expected = _all_bits(call(inputs))  # this also compiles and loads the kernels, which a capture cannot
-        self._pool = self._pool or _Pool(torch.cuda.graph_pool_handle(), torch.cuda.Stream())  # type: ignore[no-untyped-call]
-        fault = "a replay had other bits than the eager pass"
+
+        def capture() -> None:
+            self._graphs[bucket] = Graph(call, [tensor.clone() for tensor in first], self._room(), self._pauses())
+
+        def check() -> str | None:
+            is_right = torch.equal(_all_bits(self._graphs[bucket].replay(inputs, disturbing=first)), expected)
+            return None if is_right else "a replay had other bits than the eager pass"
+
+        if fault := self._fault_of(capture) or self._fault_of(check):
+            self.turn_off(fault)
+        return self._graphs.get(bucket)
+
+    def _room(self) -> Pool:
+        """Return the pool, after an eager pass has shown how much memory a capture will take."""
+        cached = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+        free, _ = torch.cuda.mem_get_info()
+        if self._pool is None and self not in _in_process and 2 * cached > free:  # a longer pass may come
+            raise MemoryError
+        if cached > free:
+            torch.cuda.empty_cache()  # during a capture, the allocator cannot do that
+        self._pool = self._pool or Pool()
+        return self._pool
+
+    def _fault_of(self, work: Callable[[], str | None]) -> str | None:
+        """Return what is wrong by some work's result or error, in any of the replica's processes."""
         try:
-            graph = _Graph(call, first, self._pool)
-            if torch.equal(_all_bits(graph.replay(inputs)), expected):
-                self._graphs[bucket] = graph
-                return graph
-            del graph
+            fault = work()
         except Exception as error:  # whatever a model may do that a capture does not allow
             fault = "the GPU has no room for them" if out_of_memory(error) else f"a capture failed: {reason(error)}"
-        self.turn_off(fault)
-        return None
+        return next(filter(None, self._travel.from_all(fault)), None) if self._travel else fault
 
 
 def before_graphs(work: Callable[[], _T]) -> _T:
@@ -168,59 +209,5 @@ def before_graphs(work: Callable[[], _T]) -> _T:
     return work()
 
 
-class _Pool(NamedTuple):
-    """The memory of all graphs. The allocator reuses a block only within the stream that has freed it."""
-
-    handle: Any
-    stream: torch.cuda.Stream
-
-
-class _Graph:
-    """A function that is captured on inputs which it keeps."""
-
-    def __init__(self, call: Callable[[Sequence[torch.Tensor]], Any], inputs: list[torch.Tensor], pool: _Pool) -> None:
-        self._inputs = _as_bytes(inputs)
-        if torch.cuda.memory_reserved() - torch.cuda.memory_allocated() > torch.cuda.mem_get_info()[0]:
-            torch.cuda.empty_cache()  # during a capture, the allocator cannot do that
-        with _capturing(pool) as self._graph:
-            self._outputs = tree_map_only(torch.Tensor, torch.Tensor.contiguous, call(inputs))
-        self._of_outputs = _as_bytes(self._outputs)
-
-    def replay(self, inputs: list[torch.Tensor]) -> Any:
-        """Return a copy of the outputs, because the pool's other graphs overwrite them."""
-        pulse.advance()
-        torch._foreach_copy_(self._inputs, _as_bytes(inputs))
-        self._graph.replay()
-        copies = tree_map_only(torch.Tensor, torch.empty_like, self._outputs)
-        torch._foreach_copy_(_as_bytes(copies), self._of_outputs)
-        return copies
-
-
-def _as_bytes(values: Any) -> list[torch.Tensor]:
-    """Return the tensors among some values as bytes. One launch copies a list only if it has one dtype."""
-    tensors = [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
-    return [tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8) for tensor in tensors]
-
-
-@contextmanager
-def _capturing(pool: _Pool) -> Iterator[torch.cuda.CUDAGraph]:
-    """Record the block's kernels. `torch.cuda.graph` would first empty the caches, which takes as long again."""
-    graph = torch.cuda.CUDAGraph()
-    collects = gc.isenabled()
-    with torch.cuda.stream(pool.stream), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Synchronization debug mode")
-        graph.capture_begin(pool.handle, capture_error_mode="thread_local")
-        gc.disable()  # it could free an object of CUDA, which a capture forbids
-        # A wait then raises before it reaches the driver, which would leave the capture unable to end.
-        torch.cuda.set_sync_debug_mode("error")
-        try:
-            yield graph
-        finally:
-            torch.cuda.set_sync_debug_mode("default")
-            if collects:
-                gc.enable()
-            graph.capture_end()
-
-
 def _all_bits(outputs: Any) -> torch.Tensor:
-    return torch.cat(_as_bytes(outputs))
+    return torch.cat(as_bytes(outputs))

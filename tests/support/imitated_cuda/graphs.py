@@ -1,7 +1,7 @@
 """CUDA graphs. A capture records each operation with its addresses and Python numbers, and a replay repeats just those.
 
 As on a GPU, a capture refuses any wait for the device and leaves no result, a graph keeps none of the tensors alive
-that it was given, and the graphs of a pool overwrite each other's memory.
+that it was given, and the graphs of a pool overwrite each other's memory, unless it was in use at their capture.
 """
 
 import weakref
@@ -44,11 +44,20 @@ class _Operation(NamedTuple):
 
 
 class _Pool:
-    """The graphs that have been captured and not yet replayed, and the one that was replayed last."""
+    """The memory that the graphs have allocated.
+
+    Attributes:
+        held: What a tensor may still refer to. A graph that is captured meanwhile does not overwrite it.
+        filled: What has values from a capture or a replay.
+    """
 
     def __init__(self):
-        self.captured = weakref.WeakSet()
-        self.replayed = weakref.WeakSet()
+        self.held = weakref.WeakSet()
+        self.filled = weakref.WeakSet()
+
+
+def _is_held(storage):
+    return torch._C._storage_Use_Count(storage._cdata) > 1  # Python's object for the storage counts too
 
 
 class CUDAGraph:
@@ -61,6 +70,8 @@ class CUDAGraph:
         self._read = weakref.WeakSet()
         self._written = weakref.WeakSet()
         self._earlier_values = {}
+        pool.held = weakref.WeakSet(filter(_is_held, pool.held))
+        self._spared = pool.held.copy()
         _state["graph"] = self
 
     def capture_end(self):
@@ -69,12 +80,14 @@ class CUDAGraph:
             for storage, values in self._earlier_values.items():
                 storage.copy_(values)
         self._earlier_values = {}
-        self._pool.captured.add(self)
+        self._pool.held |= self._own
+        self._pool.filled |= self._own
 
     def will_change(self, tensors):
         """Keep the values of tensors that an operation changes. It runs only to tell the shapes of its results."""
         for storage in {tensor.untyped_storage() for tensor in tensors} - self._own - self._earlier_values.keys():
-            self._earlier_values[storage] = storage.clone()
+            if storage not in self._spared:  # the next segment's capture needs valid indices
+                self._earlier_values[storage] = storage.clone()
             self._written.add(storage)
 
     def record(self, function, args, kwargs, results):
@@ -103,21 +116,14 @@ class CUDAGraph:
         memories = ([storage.imitated for storage in own] for own in ([*self._read, *self._own], self._written))
         current_stream().launch("a graph's replay", *memories)
         with DisableTorchFunction(), _disable_current_modes(), torch.no_grad():
-            for graph in pool.captured:
-                graph._overwrite()
-            pool.captured.clear()
+            for storage in {*pool.filled} - {*self._spared} | self._own:
+                storage.fill_(0xFF)  # NaN in each dtype
             for function, arguments, results in self._operations:
                 args, kwargs = tree_map_only(_Address, _Address.tensor, arguments)
                 returned = function(*args, **kwargs)
                 for place, address in results:
                     address.tensor().copy_(returned if isinstance(returned, torch.Tensor) else returned[place])
-            for graph in set(pool.replayed) - {self}:
-                graph._overwrite()
-        pool.replayed = weakref.WeakSet([self])
-
-    def _overwrite(self):
-        for storage in self._own:
-            storage.fill_(0xFF)  # NaN in each dtype
+        pool.filled = (pool.filled & self._spared) | self._own | (self._written & self._spared)
 
 
 def capturing():

@@ -4,18 +4,20 @@
 
 Two processes run it. They are the shards of the sharded runs, and divide the others. In a run named `wait_stream` or
 `wait_event`, Zoray's calls of that method of a stream do nothing, and in one named `synchronize`, those of an event.
+Other names are those of `replays.PLANTED`.
 """
 
 import os
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
 import torch
 
 from tests.support import imitated_cuda
-from tests.support.imitated_cuda.streams import Event, Stream, faults
+from tests.support.imitated_cuda.streams import Event, Stream, faults, tally
+from tests.support.replays import PLANTED
 from tests.support.replica_life import live
 from zoray.run_file.load import load
 from zoray.shards.process_group import join_process_group
@@ -30,8 +32,12 @@ def main(rank, rendezvous, paths):
         if is_sharded or number % 2 == rank:
             own_rank = rank if is_sharded else 0
             broken = {"wait_stream": Stream, "wait_event": Stream, "synchronize": Event}.get(config.run_name)
-            with patch.object(broken, config.run_name) if broken else nullcontext():
-                result = live(config, path.parent / "snapshots", own_rank)
+            with ExitStack() as stack:
+                if broken:
+                    stack.enter_context(patch.object(broken, config.run_name))
+                for planted in PLANTED.get(config.run_name, ()):
+                    stack.enter_context(planted())
+                result = live(config, path.parent / "snapshots", own_rank, tally=tally)
             torch.cuda.synchronize()
             torch.save({**result, "faults": faults}, path.with_suffix(f".{own_rank}.pt"))
             faults.clear()

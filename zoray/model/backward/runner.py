@@ -6,7 +6,7 @@ Gradients do not go to `parameter.grad`. Each trained parameter has a *tap* (`ba
 With activation checkpointing, the forward keeps only the input of each block. The backward pass runs the block again,
 and only then needs its weights. So streamed and sharded weights come one block at a time, in both directions.
 `Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs. There, a
-resident replica replays its passes (`forward.replayed`).
+replica replays its passes (`forward.replayed`).
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from zoray.shards.base import WeightStore, WholeWeights
 from zoray.shards.blocks import parameters_by_block
 from zoray.shards.process_group import peer_failed
 from zoray.spsa.directions import Directions, SketchLayout
+from zoray.system.capture import is_capturing
 from zoray.system.devices import device_failed, keep_freed_memory
 from zoray.system.graphs import Graphs
 
@@ -184,15 +185,15 @@ class BackwardRunner:
 
         def on_device(forward: Losses, answers: Batch, others: Any) -> _T:
             # All graphs write to one buffer. An eager pass must not: its result is not copied.
-            is_captured = torch.cuda.is_current_stream_capturing()
-            taps = self.new_taps(step, ranks, self.device, self._gradient if is_captured else None)
+            taps = self.new_taps(step, ranks, self.device, self._gradient if is_capturing() else None)
             own = tree_map(lambda leaf: answers if leaf is ... else leaf, others)
             with self._backpropagating(taps, checkpointing):
                 return work(lambda _: self._of_examples(forward(), answers), taps, own)
 
         others = tree_map(lambda part: ... if part is batch else part, samples, is_leaf=lambda part: part is batch)
         way = self._way(batch, checkpointing, self.kernels)
-        return replayed(self.graphs, (self, "pass", checkpointing), way, self._objective, batch, on_device, others)
+        with self._memory.forwards():
+            return replayed(self.graphs, (self, "pass", checkpointing), way, self._objective, batch, on_device, others)
 
     @contextmanager
     def _backpropagating(self, taps: Taps, checkpointing: bool) -> Iterator[None]:
@@ -206,7 +207,8 @@ class BackwardRunner:
     def losses(self, batch: Batch) -> RowLosses:
         """Return the losses of a batch's rows, computed as in training but without gradients."""
         running = partial(self._running, None, False, self.kernels)
-        return losses_within(running, self.graphs, (self, "losses"), self._way(batch, False, self.kernels), batch)
+        with self._memory.forwards():
+            return losses_within(running, self.graphs, (self, "losses"), self._way(batch, False, self.kernels), batch)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """Return the losses of an eval batch, with the same packing and fused adapters as in training."""

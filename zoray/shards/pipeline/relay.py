@@ -23,6 +23,7 @@ from zoray.errors import reason
 from zoray.shards import turns
 from zoray.shards.pipeline.channel import Channel, OutOfStep
 from zoray.shards.pipeline.cuts import Cuts
+from zoray.system import capture
 from zoray.system.devices import device_failed
 
 _GRADIENT = "gradient"
@@ -82,6 +83,7 @@ class Relay:
         forward.block = number
         if number == self._cuts.turn:  # no shard may wait for an upper cut while others need its lower blocks
             turns.wait_for_turn(self, (args, kwargs))
+            capture.cut()
         source = self._cuts.owners[max(0, number - 1)]
         target = self._cuts.owners[number]
         if source == target or self._rank not in (source, target):
@@ -135,11 +137,20 @@ class Relay:
         return self.output(forward.block, hidden)
 
     def _send(self, forward: _Forward, rank: int, hidden: torch.Tensor) -> None:
+        if capture.is_capturing():
+            capture.in_replays(partial(self._send, _Forward(forward.block), rank, capture.staged(hidden).copy_(hidden)))
+            capture.cut()
+            return
         with torch._C.DisableTorchFunction():  # the self-check watches what is done with tensors
             fault = None if forward.fault is None else str(forward.fault)
             self._channel.send(rank, None if fault else hidden, [forward.block, list(hidden.shape), fault])
 
     def _receive(self, forward: _Forward, rank: int, like: torch.Tensor) -> torch.Tensor:
+        if capture.is_capturing():
+            staged = capture.staged(like)
+            capture.in_replays(partial(self._receive_into, staged, forward.block, rank))
+            capture.cut()
+            return staged.clone()
         with torch._C.DisableTorchFunction():
             hidden, note = self._channel.receive(rank)
         if not isinstance(note, list) or note[:2] != [forward.block, list(like.shape)]:
@@ -148,6 +159,12 @@ class Relay:
             return hidden
         forward.fault = forward.fault or BlockFailed(note[2])
         return like
+
+    def _receive_into(self, staged: torch.Tensor, block: int, rank: int) -> None:
+        forward = _Forward(block)
+        staged.copy_(self._receive(forward, rank, staged))
+        if forward.fault is not None:  # all shards replay the same forwards, and a replay has no error
+            raise OutOfStep
 
     def _linked(self, before: torch.Tensor, values: torch.Tensor, back: Callable[[torch.Tensor], torch.Tensor]) -> Any:
         """Return `values` in place of `before`. In a backward pass, `back` turns the gradient into that of `before`."""

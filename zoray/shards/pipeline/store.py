@@ -69,6 +69,10 @@ class Pipeline(WholeWeights, Shards):
     def link_seconds(self) -> float:  # type: ignore[override]
         return self._channel.link_seconds
 
+    @property
+    def mode(self) -> bool:
+        return self._relay.is_one_way
+
     def owner_of(self, module: nn.Module) -> int | None:
         return self._owners.get(module)
 

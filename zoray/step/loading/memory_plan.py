@@ -176,7 +176,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
 
 def replays_passes(config: RunConfig) -> bool:
     """Return whether a run's passes will be replays of CUDA graphs, as far as its keys tell. Its model may refuse."""
-    if not (config.gpus_per_replica and config.memory.rules.is_whole) or config.dtype == "float32":
+    is_overlapped = config.memory.kind == "pipeline" and config.recipe_rules.backpropagates
+    if not config.gpus_per_replica or config.dtype == "float32" or is_overlapped:
         return False
     if config.task.generates or not config.minimizes_loss or config.trainable_rule.is_linear_probe:
         return False
