@@ -1,43 +1,36 @@
 """What the default size of a pass costs one device: python -m benchmarks.speed.pass_size DATA [--parts ...].
 
-The baseline is the largest default: 4 examples on CPUs, 8 on GPUs, and 8 directions. Both sides do the work of one such
+The baseline is the largest default: 4 examples, or 8 directions. Both sides do the work of one such
 pass, in turn, on one thread. The figures are CPU time, and the first round is not counted.
 
 - `adamw`: GSM8K's answers, packed into rows of 576 tokens, where a smaller pass begins. Longer rows lose less.
-- `calibrated`: the passes that it has on ZeRO-3 shards, on resident weights, so without the time of a gather.
-- `gpus`: no GPU is used. It is the worst of all lengths of a row, by the estimate of `host_time`. That is finer than
-  the one which chooses the size.
+- `calibrated`: the passes with which a step has work for 16 processes, on resident weights.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import tempfile
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
-from itertools import product
 from pathlib import Path
 
 import torch
 
-from benchmarks.speed import host_time
 from benchmarks.spsa.calibrated import on_first_rows
-from benchmarks.support.common import MODEL, ROOT, cpu_seconds, sized
+from benchmarks.support.common import MODEL, cpu_seconds, sized
 from benchmarks.support.figures import Figure, paired, record
-from tests.support.large_model import write_llama_8b
 from tests.support.local_run import LocalRun
 from zoray.run_file.load import RunFile
 from zoray.schema import RunConfig
-from zoray.schema.pass_size import PASS_SIZE_KEYS, PASS_TOKENS
+from zoray.schema.pass_size import PASS_SIZE_KEYS
 from zoray.step.loading.load import make_batches
 from zoray.step.recipe import make_recipe
 from zoray.step.step import Worker
 
 ROUNDS = sized(5, 1)
 LENGTH = sized(576, 16)
-ZERO3 = "memory={kind: zero3, shards: 2}"
+PROCESSES = 16
 
 
 def compare(key: str, usual: RunConfig, size: int) -> Figure:
@@ -71,39 +64,13 @@ def calibrated(data: Path, folder: Path) -> Iterator[Figure]:
     """Yield a figure for text and for labels, whose steps have fewer directions."""
     for task in ("e2e", "sst2"):
         keys = ["max_steps=20", "trainable.calibrated.examples=8"]
-        configure = partial(on_first_rows, data, folder, task, 256, *keys)
-        size = configure(ZERO3).directions_per_pass
-        yield compare(f"calibrated-{task}", configure(), size)
-
-
-def gpus(data: Path, folder: Path) -> Iterator[Figure]:
-    """Yield the largest cost for each GPU and model, and that at GSM8K's length."""
-    counts = json.loads((ROOT / "benchmarks/speed/figures/host_time.json").read_text())["adamw"]["values"]
-    launches = counts["kernels"] * host_time.SMALLEST_KERNEL / host_time.LAYERS
-    launching = 5 * host_time.HOST_FORWARD / host_time.LAYERS
-
-    def example_seconds(shape: host_time.Shape, gpu: str, length: int, size: int) -> float:
-        computing = 2 * host_time.gpu_seconds(shape, gpu, size * length, size * length // 2, shape.layers)
-        return max(computing + launches * shape.layers, launching * shape.layers) / size
-
-    for gpu, (name, shape) in product(host_time.GPUS, host_time.SHAPES.items()):
-        sizes = {"num_hidden_layers": shape.layers, "hidden_size": shape.hidden, "intermediate_size": shape.inner}
-        sizes |= {"num_attention_heads": shape.hidden // shape.keys, "num_key_value_heads": 1}
-        keys = [f"model={write_llama_8b(folder, vocab_size=shape.vocabulary, **sizes)}", "task.kind=causal_lm"]
-        keys += [f"task.train={data / 'gsm8k' / 'train.jsonl'}", "task.text_column=answer", "task.max_length=4096"]
-        run_file = RunFile(None, [*keys, "max_steps=1", "gpus_per_replica=1", f"accelerator_type={gpu}"])
-        config = run_file.complete()
-        costs = {}
-        for length in range(16, sized(2049, 161), 8):
-            size = replace(run_file.default_pass, tokens={1: length}).size_on(config, [gpu])
-            usual = next(rows for rows in (8, 4, 2, 1) if rows * length <= PASS_TOKENS)
-            costs[length] = example_seconds(shape, gpu, length, size) / example_seconds(shape, gpu, length, usual)
-        yield Figure(f"{gpu}-{name}", worst=max(costs.values()), gsm8k=costs[160])
+        config = on_first_rows(data, folder, task, 256, *keys)
+        yield compare(f"calibrated-{task}", config, config.directions // PROCESSES)
 
 
 def main() -> None:
     """Measure the parts, and record each."""
-    parts = {part.__name__: part for part in (adamw, calibrated, gpus)}
+    parts = {part.__name__: part for part in (adamw, calibrated)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))

@@ -30,6 +30,9 @@ _MOST_COST = 1.04
 The promise is 1.05. The rest is for what the estimate leaves out (benchmarks/speed/pass_size.py).
 """
 
+_MOST_COST_OF_CALIBRATED = 1.09
+"""The same for `calibrated` on shards, where a replica takes several processes. The promise is 1.1."""
+
 _MEASURED_STEPS = 1000
 """Steps whose examples tell the mean length."""
 
@@ -136,7 +139,8 @@ class DefaultPass:
             }
         except ConfigError:  # the model does not suit the run, which reports it
             return sizes[0]
-        limits = {link: _MOST_COST * time for link, time in seconds[sizes[0]].items()}
+        most = _MOST_COST_OF_CALIBRATED if config.trainable_name == "calibrated" else _MOST_COST
+        limits = {link: most * time for link, time in seconds[sizes[0]].items()}
         return min(size for size in sizes if all(seconds[size][link] <= limits[link] for link in limits))
 
 
@@ -158,7 +162,7 @@ def _can_be_divided(config: RunConfig) -> bool:
         return False
     if config.estimator == "spsa" and config.method == "grouped":
         # Each pass of `calibrated` runs the frozen third of the blocks again, so that half a pass costs over 5 % more.
-        return bool(config.directions_per_group) and config.trainable_name != "calibrated"
+        return bool(config.directions_per_group) and (config.trainable_name != "calibrated" or config.memory.lanes > 1)
     return True
 
 

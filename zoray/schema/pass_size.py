@@ -24,9 +24,6 @@ _MOST_ROWS = 256
 _MOST_VLLM_DIRECTIONS = 16
 """Limit of the directions of a default pass. At its start, vLLM takes GPU memory for two adapters for each."""
 
-_BUSY_SHARDS = 16
-"""Processes that a default step of `calibrated` on ZeRO-3 has work for."""
-
 
 def pass_for_keys(config: TopLevelKeys) -> dict[str, int]:
     """Return the key and the size of a pass, if that differs from the one which the run has from other defaults."""
@@ -34,12 +31,11 @@ def pass_for_keys(config: TopLevelKeys) -> dict[str, int]:
 
 
 def _sharded_pass(config: TopLevelKeys) -> dict[str, int]:
-    """Divide the groups of `calibrated`. A sweep gathers the weights once, however many passes it has."""
+    """Divide the groups of `calibrated` until each shard of a replica has a pass."""
     size = config.directions_per_group
     if not (config.memory.lanes > 1 and size and isinstance(config.trainable, TrainableCalibrated)):
         return {}
-    passes = max(config.memory.lanes, _BUSY_SHARDS / (1 + config.delay))
-    while size > 2 and config.directions / size < passes:  # a direction alone would need two forwards
+    while size > 2 and config.directions / size < config.memory.lanes:  # a direction alone would need two forwards
         size //= 2
     return {"directions_per_pass": size} if size < config.directions_per_pass else {}
 

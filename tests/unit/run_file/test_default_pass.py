@@ -18,12 +18,14 @@ from tests.support.tiny_models import make_model
 from zoray.errors import RunError
 from zoray.run_file.load import RunFile
 from zoray.schema.fixed import changed
+from zoray.step.loading.pass_cost import pass_seconds
 from zoray.step.loading.shapes import rough_shapes, shapes_of
-from zoray.step.loading.step_cost import gpu_named, token_operations
+from zoray.step.loading.step_cost import GPUS, gpu_named, token_operations
 
 pytestmark = pytest.mark.slow
 
 L4 = "accelerator_type=L4"
+ZERO3 = "memory={kind: zero3, shards: 2}"
 CPU = "gpus_per_replica=0"
 GSM8K = 160
 """Mean tokens of its rows, with Llama 3's tokenizer."""
@@ -56,7 +58,12 @@ def passes(path, *overrides):
     [
         (GSM8K, [L4], 8),
         (GSM8K, ["accelerator_type=H100"], 2),
-        (300, ["accelerator_type=A100-80G"], 4),
+        (GSM8K, ["accelerator_type=A100-80G"], 4),
+        (GSM8K, ["accelerator_type=A100-80G", "optimizer=muon"], 2),
+        (GSM8K, [L4, "trainable=calibrated"], 8),
+        (GSM8K, [L4, "trainable=calibrated", ZERO3], 16),
+        (20, [L4, "trainable=calibrated", ZERO3], 8),
+        (20, ["accelerator_type=H100", "trainable=calibrated", ZERO3], 8),
         (GSM8K, ["accelerator_type=NEXT"], 2),
         (GSM8K, [], 2),
         (GSM8K, [L4, "per_pass_batch_size=8"], 2),
@@ -140,6 +147,33 @@ def test_or_resume_keeps_the_size_on_other_gpus(write, tmp_path):
     folder = begun_run(RunFile(path, [L4]).complete(), tmp_path)
     run_file = RunFile(path, ["accelerator_type=H100"])
     assert _as_begun(folder, run_file.complete(), str(path), run_file).per_pass_batch_size == 2
+
+
+LLAMA_1B = {"hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16, "tie_word_embeddings": True}
+
+
+@pytest.mark.parametrize(
+    ("sizes", "recipe", "tokens", "seconds"),
+    [
+        ({}, "optimizer=adamw", 1000, 0.061),
+        ({}, "optimizer=adamw", 2800, 0.162),
+        ({}, "optimizer=adamw", 8125, 0.515),
+        (LLAMA_1B, "optimizer=adamw", 1000, 0.014),
+        (LLAMA_1B, "optimizer=adamw", 2800, 0.034),
+        (LLAMA_1B, "optimizer=adamw", 8125, 0.107),
+        ({}, "trainable=calibrated", 230, 0.0118),
+        ({}, "trainable=calibrated", 1400, 0.036),
+        (LLAMA_1B, "trainable=calibrated", 230, 0.0023),
+    ],
+)
+def test_the_estimate_of_a_replay_fits_an_h200(sizes, recipe, tokens, seconds, write, tmp_path):
+    """The times are of plain CUDA graphs of transformers' blocks with Liger's kernels, each measured once."""
+    path = write()
+    write_llama_8b(tmp_path, **sizes)
+    config = RunFile(path, [recipe, "accelerator_type=H200"]).complete()
+    assert pass_seconds(config, rough_shapes(config.model_keys), GPUS["H200"], tokens) == pytest.approx(
+        seconds, rel=0.3
+    )
 
 
 def test_the_names_of_gpus():

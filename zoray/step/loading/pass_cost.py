@@ -1,7 +1,8 @@
 """What the size of its passes costs a step on one replica. It is an estimate from the model's shapes, without torch.
 
-Each pass is launched by the host, reads all weights, and sends a message, however few its tokens are. A GPU computes
-while its host launches and its weights are read, so the longest of the three counts. A CPU does them in turn.
+Each pass starts its kernels, reads all weights, and sends a message, however few its tokens are. A GPU computes while
+its weights are read, and while its host launches a pass that is not replayed. So the longest of these counts. A CPU
+does them in turn. The constants for replays are fitted to steps of Llama-1B and 8B on an H200 (tests of `pass_cost`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Mapping
 
 from zoray.schema import RunConfig
 from zoray.step.loading.kinds import memory_kind
-from zoray.step.loading.memory_plan import commit_bytes
+from zoray.step.loading.memory_plan import commit_bytes, replays_passes
 from zoray.step.loading.shapes import (
     BYTES_PER_NUMBER,
     ModelShapes,
@@ -39,8 +40,16 @@ _LEAST_THREADS = 4
 _THREAD_BANDWIDTH = 2e9
 """Bytes of weights that a usual CPU thread reads, and packs for its products, in a second."""
 
-_MOVED_STATES = 80
-"""What a block's forward reads and writes between its products, in hidden states (benchmarks/speed/host_time.py)."""
+_MOVED_STATES = 100
+"""What a block's forward reads and writes between its products, in hidden states."""
+
+_REPLAYED_BLOCK_SECONDS = 6e-5
+"""Time that the kernels of a block's forward or backward pass take in a replay, however few its tokens are."""
+
+_WITHOUT_FUSED_ATTENTION = ("T4", "V100")
+
+_FROZEN_SHARE = 1 / 3
+"""Share of the blocks that lie below the adapters of `calibrated`, and run once for each group in a pass."""
 
 
 def cpu_of(config: RunConfig) -> Device:
@@ -62,9 +71,12 @@ def pass_seconds(config: RunConfig, shapes: Shapes, device: Device, tokens: floa
     sending = commit_bytes(config, shapes) / min(LINKS.values())
     if not config.gpus_per_replica:
         return computing + reading + launching + sending
-    states = _MOVED_STATES * len(main_blocks(weight_counts(shapes))) * forwards * tokens
-    moving = states * ModelShapes.of(shapes).hidden * number_bytes / device.bandwidth
-    return max(max(computing, reading) + moving + _KERNEL_SHARE * launching, launching) + sending
+    blocks = forwards * len(main_blocks(weight_counts(shapes)))
+    moving = _MOVED_STATES * blocks * tokens * ModelShapes.of(shapes).hidden * number_bytes / device.bandwidth
+    working = max(computing, reading) + moving
+    if replays_passes(config) and device.name not in _WITHOUT_FUSED_ATTENTION:
+        return working + blocks * _REPLAYED_BLOCK_SECONDS + sending
+    return max(working + _KERNEL_SHARE * launching, launching) + sending
 
 
 def seconds_by_link(config: RunConfig, shapes: Shapes, device: Device, tokens: float) -> Mapping[str, float]:
@@ -78,6 +90,8 @@ def seconds_by_link(config: RunConfig, shapes: Shapes, device: Device, tokens: f
     plan = config.plan
     passes = len(plan.passes)
     signs = min(2, max(1, plan.perturbed_forwards // plan.pass_width))
+    if config.trainable_name == "calibrated" and config.directions_per_group:
+        tokens *= 1 - _FROZEN_SHARE + _FROZEN_SHARE / min(plan.pass_width, config.directions_per_group)
     seconds = pass_seconds(config, shapes, device, signs * plan.examples * tokens / passes)
     reached_flops = step_operations(config, shapes) / passes / seconds
     kind = memory_kind(config)

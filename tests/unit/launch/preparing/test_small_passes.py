@@ -63,9 +63,10 @@ def test_the_keys_fit_into_the_gpu(run):
 def test_replayed_passes_get_no_note_and_the_plan_counts_their_graphs(keys, run):
     replayed = run(dtype="auto", **keys)
     sharded = run(dtype="auto", memory={"kind": "zero3", "shards": 2}, **keys)
-    assert not notes(replayed) and notes(sharded)
-    sizes = needs(replayed, LLAMA_8B).device
-    assert 0 < sizes["CUDA graphs"] < 2 * GIB and "CUDA graphs" not in needs(sharded, LLAMA_8B).device
+    for config in (replayed, sharded):
+        assert not notes(config) and 0 < needs(config, LLAMA_8B).device["CUDA graphs"] < 2 * GIB
+    pipeline = run(dtype="auto", memory={"kind": "pipeline", "shards": 2}, **keys)
+    assert bool(notes(pipeline)) == ("CUDA graphs" not in needs(pipeline, LLAMA_8B).device) == (keys is ADAMW)
 
 
 def test_long_rows_and_cpus_get_no_note(run):

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import zoray
-from actors.storage.scaling import busy_replicas
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
 from tests.support.tiny_models import make_model
@@ -26,7 +25,6 @@ from zoray.step.records import PassResult
 
 TEXT = {"model": "m", "max_steps": 9, "trainable": "calibrated", "task": {"kind": "causal_lm", "train": "t"}}
 LABELS = TEXT | {"task": {"kind": "classification", "train": "t"}}
-ZERO3 = {"memory": {"kind": "zero3", "shards": 2}}
 
 
 def test_each_loss_is_compared_with_the_finite_others() -> None:
@@ -65,13 +63,14 @@ def test_a_pass_has_one_batch_that_the_frozen_blocks_read_once(tmp_path: Path) -
     assert slopes == pytest.approx(expected, abs=0.05 * max(map(abs, expected)))
 
 
-@pytest.mark.parametrize("keys", [TEXT, LABELS, TEXT | {"gpus_per_replica": 1}, LABELS | {"delay": 1}])
-def test_calibrated_shards_have_work_for_16_processes_on_the_examples_of_a_resident_run(keys: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("keys", "shards", "passes"), [(TEXT, 2, 8), (LABELS, 2, 4), (LABELS, 8, 8), (TEXT, 16, 16)])
+def test_each_shard_has_a_pass_on_the_examples_of_a_resident_run(
+    keys: dict[str, Any], shards: int, passes: int
+) -> None:
     resident = RunConfig(**keys)
-    sharded = RunConfig(**keys | ZERO3)
-    assert 2 * busy_replicas(sharded, len(sharded.passes)) == 16
+    sharded = RunConfig(**keys, memory={"kind": "zero3", "shards": shards})
+    assert len(sharded.passes) == passes
     assert (sharded.plan.distinct_examples, sharded.peak_rate) == (resident.plan.distinct_examples, resident.peak_rate)
-    assert RunConfig(**keys | ZERO3, directions_per_pass=8).passes == resident.passes
 
 
 @pytest.mark.parametrize(
