@@ -279,9 +279,11 @@ def _takes_request(state: State, name: str, now: float, planned: float = math.in
         return bool(state.settings.delay) and Kind.PASS in state.durations_of(member.owner)
     if state.failures or state.settings.keeps_batches or member.kind is Kind.SNAPSHOT:
         return False
-    left = member.since + member.rounds * (member.round_time(member.kind) or 0.0) - now
-    is_near_end = 0 < left <= _LEAD and not assign.is_catch_up(member.items[0])
-    return is_near_end and (planned > 1 or speeds.noise(state) <= _STEADY)
+    seconds = member.rounds * (member.round_time(member.kind) or 0.0)
+    is_near_end = 0 < member.since + seconds - now <= _LEAD and not assign.is_catch_up(member.items[0])
+    # Ray takes 20 ms for a reply and a request. After a short pass, that costs more than the wrong replica would.
+    is_short = bool(state.settings.delay) and seconds <= _LEAD
+    return is_near_end and (planned > 1 or is_short or speeds.noise(state) <= _STEADY)
 
 
 def _next_request(state: State, member: Member, share: tuple[Item, ...]) -> tuple[Item, ...]:

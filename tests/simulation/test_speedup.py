@@ -84,3 +84,10 @@ def test_it_counts_the_uneven_passes_and_the_commit_that_the_run_has_measured(af
     assert said(*run, replace(few.shown, max_steps=STEPS))[0] == pytest.approx(gain, rel=0.1)
     if after == 8 * (1 + delay):  # no replica has a second pass to go on with
         assert said(*run)[0] > 1.2 * gain
+
+
+def test_with_a_delay_short_passes_of_unequal_length_do_not_wait_for_their_requests():
+    draw = random.Random(0).uniform
+    world = TimedSimulation([[0.08 * draw(0.7, 1.3) for _ in range(2)] for _ in range(50)], replicas=2, delay=1)
+    world.latency = 0.01
+    assert world.busy_for(60) > 1.9
