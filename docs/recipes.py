@@ -32,8 +32,8 @@ A recipe is one line of the run file. It chooses the method, what is trained, an
 - `trainable: head`, for a quick classifier.
 
 The tables show what a file with only that line, `model` and `task` resolves to, for {_ROWS} rows and a model with the
-hidden size {_HIDDEN_SIZE:,}. `max_steps` is one epoch, except with `head`. The learning rates of the other two
-recipes fall in longer runs.
+hidden size {_HIDDEN_SIZE:,}. `max_steps` is one epoch, except with `head`, and at least 100 for `calibrated` with
+label words. The learning rates of `adamw` and `calibrated` fall in longer runs.
 
 Writing one of these values into the file changes no other. The exception is in a run whose batch grows: a `max_steps`
 that you write [counts progress](scaling.md), and no longer the examples of one epoch.
@@ -68,6 +68,7 @@ KEYS = (
     "adam_beta1",
     "directions",
     "directions_per_pass",
+    "directions_per_group",
     "per_direction_batch_size",
     "epsilon",
 )

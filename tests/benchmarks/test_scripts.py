@@ -66,6 +66,7 @@ ARGUMENTS = {
     "spsa.calibrated": ["DATA FOLDER"],
     "spsa.directions": ["DATA"],
     "spsa.example": [""],
+    "spsa.few_examples": ["DATA"],
     "spsa.few_shot": ["DATA"],
     "spsa.head": ["DATA"],
     "spsa.memory": ["DATA --trainable subspace --rounds 1"],

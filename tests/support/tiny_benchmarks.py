@@ -30,6 +30,7 @@ _NAMES = {
         "FacebookAI/roberta-base",
         "FacebookAI/roberta-large",
         "distilbert/distilbert-base-uncased",
+        "distilbert/distilroberta-base",
         "sentence-transformers/all-MiniLM-L6-v2",
     ),
 }

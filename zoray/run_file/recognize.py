@@ -21,7 +21,7 @@ from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.plurals import counted, in_steps
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
 from zoray.run_file.row_length import fill_in_length
-from zoray.run_file.small_data import batch_for_few_examples
+from zoray.run_file.small_data import batch_for_few_examples, least_steps, rate_factor_for_repeats
 from zoray.run_file.yaml12 import Keys
 from zoray.schema.defaults import adamw_after_probe, adamw_rate, loss_for_pairs, step_for_classes
 from zoray.schema.head_start import head_start
@@ -319,6 +319,11 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         steps = "1 step is" if data["max_steps"] == 1 else f"{data['max_steps']} steps are"
         _log.warning("%s %s%g %s, at %s per step", steps, about, epochs, "epoch" if epochs == 1 else "epochs", per_step)
         return
+    if (least := least_steps(config)) > data["max_steps"]:
+        text = "max_steps is not given: %d is the least for this recipe, since one epoch has only %s"
+        _log.warning(text, least, in_steps(data["max_steps"]))
+        data["max_steps"] = least
+        return
     epoch = "about one epoch" if is_estimate else "one epoch"
     _log.warning("max_steps is not given: %d is %s, at %s per step", data["max_steps"], epoch, per_step)
 
@@ -359,11 +364,11 @@ def _fill_in_rate(data: dict[str, Any], where: Where, head: _Head | None) -> Non
             rate = data["learning_rate"]
             _log.warning("learning_rate is not given: %g%s is the default for this model", rate, warmup)
         elif config.method == "grouped" and config.trainable_name == "calibrated" and config.task.classifies:
-            _lower_rate_for_repeats(data, config)
+            _adapt_rate_to_repeats(data, config)
 
 
-def _lower_rate_for_repeats(data: dict[str, Any], config: RunConfig) -> None:
-    """Divide the default learning rate by the root of the run's epochs. Remote data are not fetched to count them."""
+def _adapt_rate_to_repeats(data: dict[str, Any], config: RunConfig) -> None:
+    """Change the default learning rate of a run with several epochs. Remote data are not fetched to count them."""
     from zoray.data.source import find_files
     from zoray.run_file.data_size import count_examples
 
@@ -372,6 +377,6 @@ def _lower_rate_for_repeats(data: dict[str, Any], config: RunConfig) -> None:
     if examples is None and _is_local(config.task.train):
         examples, _ = count_examples(config, find_files(config.task.train), read)
     if examples and read >= _REPEATED_FROM * examples:
-        data["learning_rate"] = float(f"{config.peak_rate * math.sqrt(examples / read):.2g}")
+        data["learning_rate"] = float(f"{config.peak_rate * rate_factor_for_repeats(config, examples, read):.2g}")
         text = "learning_rate is not given: %g is the default for a run that reads its %d examples %.0f times"
         _log.warning(text, data["learning_rate"], examples, read / examples)

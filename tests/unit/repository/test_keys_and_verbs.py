@@ -12,9 +12,9 @@ from tests.support.schema_keys import declared_keys
 KEYS = {
     "": """
         accelerator_type adam_beta1 adam_beta2 adam_epsilon aggregation backprop_blocks batch_size beta bytes_per_step
-        check_share compact coordinator_node delay directions directions_per_pass dtype epsilon estimator eval_steps
-        expected_examples find_rate format from_adapter from_adapter_revision from_run from_run_step
-        gpus_per_replica gradient_checkpointing
+        check_share compact coordinator_node delay directions directions_per_group directions_per_pass dtype epsilon
+        estimator eval_steps expected_examples find_rate format from_adapter from_adapter_revision from_run
+        from_run_step gpus_per_replica gradient_checkpointing
         grow inherited layers learning_rate load_best_model_at_end loss lower_blocks lr_scheduler_type
         mask_truncated_completions max_batch_size max_eval_samples max_grad_norm max_steps memory method metrics_port
         model num_train_epochs objective optimizer output_dir per_direction_batch_size per_pass_batch_size privacy

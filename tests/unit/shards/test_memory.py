@@ -100,7 +100,7 @@ def test_next_layer_is_copied_while_one_computes(tiny_model: TinyModel, tmp_path
     replica.evaluate(batch_of(0))
     memory: Any = replica.memory
     start, waited = memory._start_copying, list[bool]()
-    memory._start_copying = lambda layer: (waited.append(memory._previous is layer), start(layer))[1]
+    memory._start_copying = lambda layer, to: (waited.append(memory._previous is layer), start(layer, to))[1]
     replica.apply(commit_of(0, [1]))
     replica.evaluate(batch_of(1))
     assert len(waited) == 5 and memory._prefetched is not None, "one copy to begin with, then one ahead in each layer"
