@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import math
 
 import pytest
 
 from tests.support.configs import by_spsa
 from tests.support.local_run import LocalRun
-from tests.support.paths import ROOT
+from tests.support.paths import MODEL, ROOT
 from tests.support.run_builder import write_config
 from zoray.config import load
-from zoray.run_file.load import dump
+from zoray.run_file.load import RunFile, dump
 from zoray.schema import RunConfig
 from zoray.schema.fixed import changed
 from zoray.schema.rate_warnings import rate_warnings
@@ -113,6 +114,25 @@ def test_the_default_rate_of_calibrated_falls_with_the_root_of_the_epochs(tmp_pa
     path = write_config(tmp_path, kind="classification", task=WORDS, trainable="calibrated", **NOTHING)
     assert load(path, ["max_steps=3"]).peak_rate == 2 * load(path, ["max_steps=12"]).peak_rate
     assert load(path, ["max_steps=12", "learning_rate=0.03"]).peak_rate == 0.03
+
+
+def with_words(folder, words, rows, *keys):
+    """Return the run of `calibrated` on a table with that many label words and rows."""
+    table = folder / "rows.jsonl"
+    table.write_text("".join(json.dumps({"text": f"row {n}", "label": n % words}) + "\n" for n in range(rows)))
+    task = {"train": str(table), "prompt": "{text}", "label_words": dict(enumerate("abcdef"[:words]))}
+    return RunFile(None, [f"model={MODEL}", f"task={json.dumps(task)}", "trainable=calibrated", *keys]).complete()
+
+
+def test_label_words_get_a_least_length_unless_the_run_gives_one(tmp_path):
+    assert with_words(tmp_path, 2, 32).max_steps == with_words(tmp_path, 6, 96).max_steps == 100
+    assert with_words(tmp_path, 2, 1000).max_steps == 125
+    assert with_words(tmp_path, 6, 96, "num_train_epochs=1").max_steps == 4
+
+
+@pytest.mark.parametrize(("words", "rows", "rate"), [(6, 96, 0.048), (6, 600, 0.012), (2, 32, 0.0016)])
+def test_only_few_examples_of_many_classes_raise_the_rate(tmp_path, words, rows, rate):
+    assert with_words(tmp_path, words, rows).peak_rate == rate
 
 
 def paces(config):
