@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 from copy import deepcopy
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from launch.results.predictor import Form, Load, Prediction, forms_of
@@ -16,16 +16,17 @@ from zoray.data.encoders import make_encoder
 from zoray.data.encoders.base import Encoder
 from zoray.data.forms import files_by_form
 from zoray.data.private_rows import make_split
-from zoray.data.prompting import VARIABLES
+from zoray.data.prompting import VARIABLES, stop_tokens_of
 from zoray.data.source import Row
 from zoray.errors import DataError
+from zoray.inference.generation import CONTEXT_TOKENS, Detokenizer
 from zoray.inference.questions import Questions
 from zoray.ledger.header import Header
 from zoray.ledger.log import Ledger
 from zoray.model.weights.quiet import quiet
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
-from zoray.run.usage.conventions import completion_length, context_length
+from zoray.run.usage.conventions import completion_length, context_length, surplus_space, writes_turns
 from zoray.schema import RunConfig
 
 _OF_DOCUMENT = 32
@@ -71,14 +72,23 @@ def show_completions(
         questions = list(islice(_questions(config, ledger.header, forms, tokenizer), searched))
 
     def completed(step: int | None, questions: list[_Question]) -> list[_Completion]:
-        # All forms end and decode a completion alike.
-        results = load(folder, config, ledger, step).complete(forms[0], [(one.prompt, one.most) for one in questions])
+        results = load(folder, config, ledger, step).complete([(one.prompt, one.most) for one in questions])
         return list(map(_completion, results))
+
+    is_turn = writes_turns(config, tokenizer, ledger.header)
+    stops = stop_tokens_of(config, ledger.header.get("prompting"), tokenizer)
+    surplus = re.compile(surplus_space(config, tokenizer, ledger.header))
+
+    def reference_of(question: _Question) -> str:
+        """Return a reference as `predict` would give it, if the model wrote it."""
+        text = Detokenizer(tokenizer, [] if is_turn else question.prompt[-CONTEXT_TOKENS:], [], is_turn)
+        tokens = takewhile(lambda token: token not in stops, question.reference)
+        return surplus.sub("", "".join(map(text.add, tokens)) + text.rest())
 
     wrong: list[tuple[_Question, _Completion]] = []
     right: list[tuple[_Question, _Completion]] = []
     for question, after in zip(questions, completed(step, questions), strict=True):
-        (right if after.text.strip() == _text(tokenizer, question.reference) else wrong).append((question, after))
+        (right if after.text.strip() == reference_of(question).strip() else wrong).append((question, after))
     shown = (wrong + right)[:count]
     befores = completed(0, [question for question, _ in shown])
     console = plain_console()
@@ -92,7 +102,7 @@ def show_completions(
     if shared:
         console.print(f"all prompts begin with {prompts[0][:shared]!r}", emoji=False)
     for (question, after), before, prompt in zip(shown, befores, prompts, strict=True):
-        reference = _text(tokenizer, question.reference)
+        reference = reference_of(question)
         texts = {"reference": _Completion(reference)} if reference else {}
         console.print(f"prompt: {prompt[shared:]!r}", emoji=False)
         for label, (text, remark) in (texts | {"before": before, "after": after}).items():

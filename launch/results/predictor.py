@@ -120,9 +120,9 @@ class Predictor:
         """Do as `Engine.predict`."""
         return self.engine.predict(form, rows, max_new_tokens)
 
-    def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
+    def complete(self, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
         """Do as `Engine.complete`."""
-        return self.engine.complete(form, prompts)
+        return self.engine.complete(prompts)
 
     def input_limit(self, form: Form) -> str:
         """Do as `Engine.input_limit`."""
@@ -191,7 +191,7 @@ class AnyPredictor(Protocol):
         self, form: Form, rows: Iterable[Row], max_new_tokens: int | None = None
     ) -> Iterator[tuple[Row, Prediction | DataError]]: ...
 
-    def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]: ...
+    def complete(self, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]: ...
 
     def input_limit(self, form: Form) -> str: ...
 

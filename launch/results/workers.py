@@ -56,10 +56,10 @@ class _OnWorkers:
         """Do as `Predictor.input_limit`, for the form whose rows were predicted last."""
         return self._input_limit
 
-    def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
+    def complete(self, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
         """Do as `Predictor.complete`."""
         chunks = sized_chunks(prompts, lambda prompt: len(prompt[0]), _CHUNK_CHARACTERS, _CHUNK_ROWS)
-        return [result for _, result in self._map(partial(_complete, form), lambda _: chunks)]
+        return [result for _, result in self._map(_complete, lambda _: chunks)]
 
     def evaluate(self) -> Scores:
         """Do as `Predictor.evaluate`."""
@@ -82,8 +82,8 @@ def _predict(form: Form, max_new_tokens: int | None, predictor: Predictor, rows:
     return [(result, limit) for _, result in predictor.predict(form, rows, max_new_tokens)]
 
 
-def _complete(form: Form, predictor: Predictor, prompts: list[tuple[list[int], int]]) -> list[Any]:
-    return predictor.complete(form, prompts)
+def _complete(predictor: Predictor, prompts: list[tuple[list[int], int]]) -> list[Any]:
+    return predictor.complete(prompts)
 
 
 def _evaluate(predictor: Predictor, parts: list[tuple[int, int]]) -> list[Evaluation]:

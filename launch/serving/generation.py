@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from launch.serving.request import MAX_CHOICES, Request, RequestError
-from zoray.data.chat.messages import prompt_chat
-from zoray.errors import DataError, ModelError
+from launch.serving.turns import TurnFields
+from zoray.data.chat.calls import CallParser
+from zoray.data.chat.messages import Chat, prompt_chat
+from zoray.data.chat.thoughts import Thoughts
+from zoray.data.chat.turns import Message
+from zoray.data.prompting import template_text
+from zoray.errors import ConfigError, DataError, ModelError
 from zoray.inference.engine import Engine
 from zoray.inference.generation import Generation, Sampling
 from zoray.inference.prompts import NoTemplate, Prompter
@@ -19,10 +25,19 @@ from zoray.schema import RunConfig
 
 @dataclass(frozen=True)
 class Prompt:
-    """The tokens to continue, and how many may follow."""
+    """The tokens to continue, and how many may follow.
+
+    Attributes:
+        lead: The end of a plain prompt that its tokens lack.
+        opened: The tag of the thought in which the reply to a chat begins.
+        calls: What parses that reply, if the request has tools.
+    """
 
     tokens: list[int]
     max_tokens: int
+    lead: str = ""
+    opened: str = ""
+    calls: CallParser | None = None
 
 
 class Prompts:
@@ -38,6 +53,7 @@ class Prompts:
         self._engine = engine
         self._prompter = Prompter(config, engine.tokenizer, variables)
         self._stops = stop_texts(config)
+        self._config = config
 
     def of(self, request: Request) -> list[Prompt]:
         """Return the request's prompts.
@@ -50,12 +66,11 @@ class Prompts:
         if not given:
             raise RequestError(f"`{name}` is empty.", name)
         if request.chat:
-            return [self._checked(self._of_chat(given, request.chat_template_kwargs), request.token_limit, name)]
+            return [self._of_chat(request)]
         prompts = [given] if isinstance(given, str) or isinstance(given[0], int) else given
         if len(prompts) * request.n > MAX_CHOICES:
             raise RequestError(f"A request may ask for at most {MAX_CHOICES} completions.", name)
-        rows = [self._prompter.of_text(prompt) if isinstance(prompt, str) else prompt for prompt in prompts]
-        return [self._checked(tokens, request.token_limit, name) for tokens in rows]
+        return [self._of_plain(prompt, request.token_limit) for prompt in prompts]
 
     def generations(self, request: Request, prompts: Sequence[Prompt]) -> list[Generation]:
         """Return `request.n` generations of each prompt."""
@@ -63,18 +78,68 @@ class Prompts:
         seed = secrets.randbits(64) if request.seed is None else request.seed % 2**64
         repeated = [prompt for prompt in prompts for _ in range(request.n)]
         samplings = (Sampling(request.temperature, request.top_p, seed + (n << 64)) for n in range(len(repeated)))
+        is_turn = self._is_turn(request)
         return [
-            self._engine.generation(prompt.tokens, prompt.max_tokens, stops, sampling)
+            self._engine.generation(prompt.tokens, prompt.max_tokens, stops, sampling, is_turn, prompt.lead)
             for prompt, sampling in zip(repeated, samplings, strict=True)
         ]
 
-    def _of_chat(self, messages: list[dict[str, Any]], variables: dict[str, Any]) -> list[int]:
+    def fields(self, request: Request, prompt: Prompt, generation: Generation) -> TurnFields | None:
+        """Return what divides a generation into the fields of a message, or None if it is plain text."""
+        parser = prompt.calls
+
+        def parse_calls() -> Message:
+            assert parser is not None
+            ending = [token for token in generation.tokens[-1:] if token in generation.stop_tokens]
+            return parser(generation.text + self._text(ending), self._text(prompt.tokens), prompt.opened)
+
+        if not self._is_turn(request):
+            return None
+        return TurnFields(self._thoughts, bool(prompt.opened), parse_calls if parser else None)
+
+    @cached_property
+    def _template(self) -> str:
+        return template_text(self._config, self._engine.tokenizer)
+
+    @cached_property
+    def _thoughts(self) -> Thoughts:
+        return Thoughts(self._engine.tokenizer, self._template)
+
+    def _is_turn(self, request: Request) -> bool:
+        return request.chat and self._prompter.encoder.has_template
+
+    def _text(self, tokens: list[int]) -> str:
+        return str(self._engine.tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
+    def _of_plain(self, prompt: str | list[int], max_tokens: int | None) -> Prompt:
+        if not isinstance(prompt, str):
+            return self._checked(prompt, max_tokens, "prompt")
+        checked = self._checked(self._prompter.of_text(prompt), max_tokens, "prompt")
+        return replace(checked, lead=self._prompter.lead(prompt, checked.tokens))
+
+    def _of_chat(self, request: Request) -> Prompt:
+        tools = request.tools if request.tool_choice == "auto" else []
+        if tools and not (self._is_turn(request) and "tools" in self._template):
+            raise RequestError("The model has no chat template that takes `tools`.", "tools")
+        cells = {"chat_template_kwargs": request.chat_template_kwargs, "tools": tools}
         try:
-            return self._prompter.of_chat(prompt_chat(messages, {"chat_template_kwargs": variables}, "messages"))
+            chat = prompt_chat(request.messages, cells, "messages")
+            prompt = self._checked(self._prompter.of_chat(chat), request.token_limit, "messages")
         except NoTemplate as error:
             raise RequestError(f"{error.what} Send a `prompt` to /v1/completions.", "messages") from error
         except (DataError, ModelError) as error:
             raise RequestError(f"{error.where}: {error.what}", "messages") from error
+        last = chat.messages[-1]
+        prefill = last["content"] if last["role"] == "assistant" else ""
+        opened = self._thoughts.opened_by(self._text(prompt.tokens), prefill)
+        return replace(prompt, opened=opened, calls=self._call_parser(chat) if tools else None)
+
+    def _call_parser(self, chat: Chat) -> CallParser:
+        given = getattr(self._config.task, "response_template", None)
+        try:
+            return self._prompter.encoder.template.call_parser(chat, given)
+        except (ConfigError, DataError, ModelError) as error:
+            raise RequestError(error.what, "tools") from error
 
     def _checked(self, tokens: list[int], max_tokens: int | None, name: str) -> Prompt:
         network = self._engine.network

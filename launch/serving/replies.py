@@ -7,11 +7,12 @@ import logging
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from launch.serving.batcher import Delta
 from launch.serving.request import Request, RequestError
+from launch.serving.turns import TurnFields
 from zoray.errors import ResourceError, ZorayError, reason
 
 JSON = "application/json"
@@ -28,9 +29,12 @@ class Reply:
     Args:
         version: Name of the weights that generated it.
         prompt_tokens: Number of tokens in all prompts.
+        turns: For each choice, what divides it into the fields of a message; None for plain text.
     """
 
-    def __init__(self, request: Request, version: str, prompt_tokens: int) -> None:
+    def __init__(self, request: Request, version: str, prompt_tokens: int, turns: Sequence[TurnFields | None]) -> None:
+        self._turns = turns
+        self._texts = defaultdict[int, str](str)
         self._request = request
         self._prompt_tokens = prompt_tokens
         self._completion_tokens = 0
@@ -46,17 +50,22 @@ class Reply:
         for delta in deltas:
             if delta.finish_reason is None:
                 self._completion_tokens += 1
+            self._texts[delta.choice] += delta.text
             yield delta
 
+    def _fields(self, delta: Delta, text: str) -> dict[str, Any]:
+        """Return what a choice gains. `text` is all of it that has not been sent."""
+        turn = self._turns[delta.choice]
+        if turn is None:
+            return {"content": text} if text else {}
+        return turn.new(self._texts[delta.choice], is_whole=bool(delta.finish_reason))
+
     def _whole(self, deltas: Iterable[Delta]) -> Iterator[bytes]:
-        texts = defaultdict[int, str](str)
         choices = []
         for delta in deltas:
-            texts[delta.choice] += delta.text
             if delta.finish_reason:
-                text = texts[delta.choice]
-                content = {"message": {"role": "assistant", "content": text}} if self._request.chat else {"text": text}
-                choices.append(_choice(delta, content))
+                fields = self._fields(delta, self._texts[delta.choice])
+                choices.append(self._choice(delta, "message", {"role": "assistant", "content": "", **fields}))
             yield b""
         choices.sort(key=lambda choice: choice["index"])
         kind = "chat.completion" if self._request.chat else "text_completion"
@@ -66,24 +75,25 @@ class Reply:
         head = {**self._head, "object": "chat.completion.chunk" if self._request.chat else "text_completion"}
         begun = set[int]()
         for delta in deltas:
-            if not delta.text and not delta.finish_reason:
+            fields = self._fields(delta, delta.text)
+            if not fields and not delta.finish_reason:
                 yield b""
                 continue
             role = {} if delta.choice in begun else {"role": "assistant"}
             begun.add(delta.choice)
-            content = {"delta": {**role, "content": delta.text}} if self._request.chat else {"text": delta.text}
-            yield event({**head, "choices": [_choice(delta, content)]})
+            yield event({**head, "choices": [self._choice(delta, "delta", {**role, "content": "", **fields})]})
         if self._request.stream_options.include_usage:
             yield event({**head, "choices": [], "usage": self._usage()})
         yield b"data: [DONE]\n\n"
 
+    def _choice(self, delta: Delta, key: str, message: dict[str, Any]) -> dict[str, Any]:
+        content = {key: message} if self._request.chat else {"text": message["content"]}
+        reason = "tool_calls" if "tool_calls" in message else delta.finish_reason
+        return {"index": delta.choice, **content, "logprobs": None, "finish_reason": reason}
+
     def _usage(self) -> dict[str, int]:
         counts = {"prompt_tokens": self._prompt_tokens, "completion_tokens": self._completion_tokens}
         return {**counts, "total_tokens": sum(counts.values())}
-
-
-def _choice(delta: Delta, content: dict[str, Any]) -> dict[str, Any]:
-    return {"index": delta.choice, **content, "logprobs": None, "finish_reason": delta.finish_reason}
 
 
 def event(value: Any) -> bytes:

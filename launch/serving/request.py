@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -24,8 +24,7 @@ _ONLY_DEFAULT: dict[str, Any] = {
     "service_tier": "auto",
     "store": False,
     "suffix": "",
-    "tool_choice": "none",
-    "tools": [],
+    "parallel_tool_calls": True,
     "top_logprobs": 0,
 }
 """Parameters that are not supported, each with the value that asks for nothing. Many clients send these."""
@@ -70,6 +69,8 @@ class Request(BaseModel):
     prompt: str | list[str] | list[int] | list[list[int]] | None = None
     messages: list[dict[str, Any]] | None = None
     chat_template_kwargs: dict[str, Any] = {}
+    tools: list[dict[str, Any]] = []
+    tool_choice: Literal["auto", "none"] = "auto"
     max_tokens: int | None = Field(default=None, ge=0)
     max_completion_tokens: int | None = Field(default=None, ge=0)
     temperature: float = Field(default=1.0, ge=0)
@@ -113,6 +114,8 @@ def parse(body: Mapping[str, Any]) -> Request:
     if request.chat_template_kwargs and not request.chat:
         what = "`chat_template_kwargs` needs `messages`: a `prompt` has no template."
         raise RequestError(what, "chat_template_kwargs")
+    if request.tools and not request.chat:
+        raise RequestError("`tools` needs `messages`: a `prompt` has no template.", "tools")
     return request
 
 

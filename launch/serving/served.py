@@ -130,11 +130,14 @@ class Served:
         self._batcher.update(change)
 
     def _reply(self, request: Request, prompts: Sequence[Prompt]) -> Pieces:
-        job = self._batcher.submit(Job(self._prompts.generations(request, prompts)))
+        generations = self._prompts.generations(request, prompts)
+        turns = [self._prompts.fields(request, prompts[0], generation) for generation in generations]  # a chat has one
+        job = self._batcher.submit(Job(generations))
         try:
             version = job.version.result()
             self._require_version(request.model, version)
-            yield from Reply(request, version, sum(len(prompt.tokens) for prompt in prompts)).pieces(job.received())
+            reply = Reply(request, version, sum(len(prompt.tokens) for prompt in prompts), turns)
+            yield from reply.pieces(job.received())
         finally:
             job.is_canceled = True
 

@@ -97,9 +97,9 @@ def _answered(form: Form, encoder: Encoder, row: Row) -> AnsweredRow:
     elif isinstance(task, CausalLMTask):
         answer = cells[task.text_column]
     else:
-        return AnsweredRow(form, cells, place, reward_reference(task.prompt, cells, place))
+        return AnsweredRow(form, cells, place, reward_reference(task.prompt, cells, place, encoder.last_turn))
     if is_chat(answer):
-        return AnsweredRow(form, cells, place, last_answer(answer, place))
+        return AnsweredRow(form, cells, place, last_answer(answer, place, encoder.last_turn))
     if task.prompt is None:
         what = "The held-out rows are plain texts, with no prompt that the model could answer."
         advice = "Name the prompt's column in task.prompt, use chats, or leave task.metrics out."

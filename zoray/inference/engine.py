@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
@@ -26,13 +27,12 @@ from zoray.run.usage.conventions import (
     class_names,
     completion_length,
     context_length,
-    keeps_special_tokens,
     stop_texts,
+    surplus_space,
+    writes_turns,
 )
 from zoray.run.usage.generation import has_own_settings, turned_off
 from zoray.schema import RunConfig
-from zoray.schema.tasks.reward import RewardTask
-from zoray.schema.traits import Trait
 from zoray.system.devices import device_failed, out_of_memory
 
 _CHUNK_CHARACTERS = 1 << 22
@@ -116,23 +116,30 @@ class Engine:
             questions = _each(partial(self._ask, form), rows, places)
             if form.kind != "completion":
                 return iter(_each(partial(self._choose, form), questions, places))
-        return self._completions(form, questions, places, max_new_tokens or completion_length(form.task))
+        return self._completions(questions, places, max_new_tokens or completion_length(form.task))
 
-    def complete(self, form: Form, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
+    def complete(self, prompts: Sequence[tuple[list[int], int]]) -> list[Prediction | DataError]:
         """Return the greedy completion of each prompt, given as its tokens and the most new ones."""
         generations = [self.greedy(tokens, most) for tokens, most in prompts]
-        return [self._completion(form, generation, "the prompt") for generation in self.generate(generations)]
+        return [self._completion(generation, "the prompt") for generation in self.generate(generations)]
 
     def generation(
-        self, prompt: list[int], max_tokens: int, stops: Sequence[str], sampling: Sampling, continues: bool = True
+        self,
+        prompt: list[int],
+        max_tokens: int,
+        stops: Sequence[str],
+        sampling: Sampling,
+        is_turn: bool = False,
+        lead: str = "",
     ) -> Generation:
         """Return a generation that has not begun.
 
         Args:
-            continues: Whether its text is as it follows the prompt's. Some tokenizers drop a text's first space.
+            is_turn: Whether it is a turn of a chat, with its special tokens. Other text is as it follows the prompt's.
+            lead: The end of the prompt that its tokens lack (`Prompter.lead`).
         """
-        before = prompt[-CONTEXT_TOKENS:] if continues and not self.network.is_seq2seq else []
-        text = Detokenizer(self.tokenizer, before, stops, not continues and self._keeps_special_tokens)
+        before = [] if is_turn or self.network.is_seq2seq else prompt[-CONTEXT_TOKENS:]
+        text = Detokenizer(self.tokenizer, before, stops, is_turn, lead)
         special = [self._added_tokens[stop] for stop in stops if stop in self._added_tokens]  # no text has these
         return Generation(prompt, max_tokens, {*self._stop_tokens, *special}, text, sampling)
 
@@ -148,6 +155,10 @@ class Engine:
         finally:
             for generation in generations:
                 generation.end("canceled")
+
+    def answer_in(self, text: str) -> str:
+        """Return a generated text as the run's data would have it, without the white space that is only a frame."""
+        return self._surplus_space.sub("", text)
 
     def room_after(self, prompt: Sequence[int]) -> int:
         """Return the most tokens of a prompt's completion. An encoder-decoder spends one on its start token."""
@@ -193,8 +204,12 @@ class Engine:
         return stop_texts(self._config)
 
     @cached_property
-    def _keeps_special_tokens(self) -> bool:
-        return keeps_special_tokens(self._config, self.tokenizer, self._header)
+    def _writes_turns(self) -> bool:
+        return writes_turns(self._config, self.tokenizer, self._header)
+
+    @cached_property
+    def _surplus_space(self) -> re.Pattern[str]:
+        return re.compile(surplus_space(self._config, self.tokenizer, self._header))
 
     def _ask(self, form: Form, rows: list[Row]) -> list[Question]:
         """Return the questions of rows. A token beyond the embeddings would leave a GPU unusable."""
@@ -224,29 +239,26 @@ class Engine:
         label = self.classes[number] if self.classes else number
         return Prediction(label, _rounded(probabilities[number]), (number,), probabilities, question.is_cut)
 
-    def greedy(self, prompt: list[int], most: int | None) -> Generation:
+    def greedy(self, prompt: list[int], most: int | None, lead: str = "") -> Generation:
         """Return a greedy generation of at most `most` tokens that has not begun. It ends as the run's do."""
         room = max(0, self.room_after(prompt))
-        return self.generation(prompt, min(most or room, room), self._stops, Sampling(), continues=False)
+        return self.generation(prompt, min(most or room, room), self._stops, Sampling(), self._writes_turns, lead)
 
     def _completions(
-        self, form: Form, questions: Sequence[Question | DataError], places: Sequence[str], most: int | None
+        self, questions: Sequence[Question | DataError], places: Sequence[str], most: int | None
     ) -> Iterator[Prediction | DataError]:
         asked = [question for question in questions if isinstance(question, Question)]
-        generations = self.generate([self.greedy(list(question.readings[0].tokens), most) for question in asked])
+        generations = self.generate([self.greedy(list(one.readings[0].tokens), most, one.lead) for one in asked])
         for question, place in zip(questions, places, strict=True):
             if isinstance(question, DataError):
                 yield question
             else:
-                yield self._completion(form, next(generations), place, question.is_cut)
+                yield self._completion(next(generations), place, question.is_cut)
 
-    def _completion(
-        self, form: Form, generation: Generation, place: str, is_cut: bool = False
-    ) -> Prediction | DataError:
+    def _completion(self, generation: Generation, place: str, is_cut: bool = False) -> Prediction | DataError:
         if generation.error:
             return _row_error(generation.error, place)
-        is_verbatim = isinstance(form.task, RewardTask) and Trait.STRIPPED_COMPLETIONS not in self._config.traits
-        text = generation.text if is_verbatim else generation.text.strip()
+        text = self.answer_in(generation.text)
         return Prediction(text, input_cut=is_cut, completion_cut=generation.ending == "length")
 
 

@@ -30,17 +30,19 @@ class Detokenizer:
     Args:
         before: The tokens that the text continues.
         keeps_special: Whether the text has special tokens, such as those around a call of a tool.
+        lead: The end of the prompt that its tokens lack. The model writes it again, and the text leaves it out.
 
     Attributes:
         stopped: Whether a stop string has been generated. The text ends before it.
     """
 
     def __init__(
-        self, tokenizer: Any, before: Sequence[int], stops: Sequence[str], keeps_special: bool = False
+        self, tokenizer: Any, before: Sequence[int], stops: Sequence[str], keeps_special: bool = False, lead: str = ""
     ) -> None:
         self._tokenizer = tokenizer
         self._stops = stops
         self._keeps_special = keeps_special
+        self._lead = lead
         self._tokens = list(before)
         self._context = self._decode(self._tokens)
         self._emitted = 0  # characters
@@ -53,7 +55,7 @@ class Detokenizer:
         if self.stopped:
             return self._new(text)
         text = text.rstrip(_INCOMPLETE)
-        held_back = max((_overlap(text, stop) for stop in self._stops), default=0)
+        held_back = max((overlap(text, stop) for stop in self._stops), default=0)
         new = self._new(text[: len(text) - held_back])
         if len(self._tokens) > _MOST_DECODED and self._emitted == len(whole):
             self._start_anew()
@@ -70,6 +72,7 @@ class Detokenizer:
             self._tokens = tokens
             self._context = context
             self._emitted = 0
+            self._lead = ""
 
     def _decode(self, tokens: list[int]) -> str:
         skips = not self._keeps_special
@@ -80,6 +83,7 @@ class Detokenizer:
         decoded = self._decode(self._tokens)
         context = os.path.commonprefix([self._context, decoded])  # noqa: RUF071 (these are no paths)
         text = decoded[len(context) :]
+        text = "" if self._lead.startswith(text) else text.removeprefix(self._lead)
         stop_positions = [text.index(stop) for stop in self._stops if stop in text]
         self.stopped = bool(stop_positions)
         return text[: min(stop_positions, default=len(text))]
@@ -90,7 +94,7 @@ class Detokenizer:
         return new
 
 
-def _overlap(text: str, stop: str) -> int:
+def overlap(text: str, stop: str) -> int:
     """Return the length of the longest proper prefix of `stop` that `text` ends with."""
     return next((size for size in range(len(stop) - 1, 0, -1) if text.endswith(stop[:size])), 0)
 

@@ -10,6 +10,7 @@ import hashlib
 import json
 import logging
 import math
+import re
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
@@ -29,7 +30,7 @@ from zoray.ledger.header import Header
 from zoray.model.replica import Replica
 from zoray.model.weights.generator import Completion
 from zoray.model.weights.quiet import quiet
-from zoray.run.usage.conventions import completion_length, context_length
+from zoray.run.usage.conventions import completion_length, context_length, surplus_space
 from zoray.schema import RunConfig
 from zoray.schema.section import listed
 from zoray.schema.tasks.reward import RewardTask
@@ -78,6 +79,7 @@ class Metrics:
             rows = answered_rows(config, task)
             references = [text for row in rows for text in listed(row.reference)]
             longest = max(map(len, token_ids(task.tokenizer, references)), default=0)
+            self._leads: dict[tuple[int, ...], str] = {}
             self._episodes = list(self._asked(rows, header))
         self.max_new_tokens = completion_length(config.task) or max(_LEAST_TOKENS, 2 * longest)
         count = min(task.eval_batches, math.ceil(len(rows) / _ROWS))
@@ -148,9 +150,17 @@ class Metrics:
                 )
             row = checked_row(form, (cells, place))
             (question,) = questions[id(form)].of([row])
-            plain = without_thought(reference, self._thoughts) if isinstance(reference, str) else reference
+            self._leads[question.readings[0].tokens] = question.lead
+            plain = self._plain(reference, header) if isinstance(reference, str) else reference
             given: Cells = dict.fromkeys(REFERENCE_NAMES if reference else (), plain)
             yield Episode(list(question.readings[0].tokens), questions[id(form)].prompt(*row), cells=given | cells)
+
+    def _plain(self, reference: str, header: Header) -> str:
+        """Return a reference without its thought, and with the white space that the model's answer would keep."""
+        surplus = surplus_space(self._config, self._tokenizer, header)
+        if surplus and self._thoughts.parts(reference) is None:
+            return re.sub(surplus, "", reference)
+        return without_thought(reference, self._thoughts)
 
     def _answers(self, replica: Replica, header: Header, device: str, own: list[int]) -> dict[int, list[Episode]]:
         """Return the answered episodes of some groups. One that has no answer has a `failure`."""
@@ -164,7 +174,7 @@ class Metrics:
             return {number: self._generate(engine, self._groups[number]) for number in numbers}
 
     def _generate(self, engine: Engine, group: list[Episode]) -> list[Episode]:
-        generations = [engine.greedy(asked.prompt, self.max_new_tokens) for asked in group]
+        generations = [engine.greedy(one.prompt, self.max_new_tokens, self._leads[tuple(one.prompt)]) for one in group]
         try:
             list(engine.generate(generations))
         except Exception as error:
@@ -175,7 +185,7 @@ class Metrics:
         return [
             Episode(asked.prompt, failure=reason(one.error))
             if one.error
-            else self._answered(asked, one.text, one.tokens)
+            else self._answered(asked, engine.answer_in(one.text), one.tokens)
             for asked, one in zip(group, generations, strict=True)
         ]
 
@@ -183,9 +193,7 @@ class Metrics:
         opened = self._thoughts.opened_by(str(self._tokenizer.decode(asked.prompt[-_TAIL:])))
         parts = self._thoughts.parts(text, bool(opened))
         episode = Episode(asked.prompt, asked.question, cells=asked.cells)
-        episode.add_turn(
-            Completion(text.strip(), tokens, [], False), parts and Parts(parts.thought, parts.answer.strip())
-        )
+        episode.add_turn(Completion(text, tokens, [], False), parts and Parts(parts.thought, parts.answer.strip()))
         return episode
 
     def _sums(self, episodes: list[Episode]) -> tuple[MetricSums, ...]:

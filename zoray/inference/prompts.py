@@ -52,6 +52,13 @@ class Prompter:
             return tokens[: common_tokens(tokens, answered)] or tokens
         return tokens
 
+    def lead(self, text: str, tokens: list[int]) -> str:
+        """Return the white space at the end of a plain prompt that its tokens lack, because an answer may take it."""
+        if self.encoder.seq2seq or not text[-1:].isspace():
+            return ""
+        read = str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+        return text[len(text.rstrip()) :].removeprefix(read[len(read.rstrip()) :])
+
     def of_chat(self, chat: Chat, is_text: bool = False) -> list[int]:
         """Return the tokens after which the assistant replies, or continues its last message.
 

@@ -57,10 +57,12 @@ class Question(NamedTuple):
         readings: One for each choice, whose score is the mean of its targets. Or a single one: a prompt, a head's
             input, or a prompt with a target for each label word.
         is_cut: Whether the model does not read all of the row.
+        lead: The end of a plain prompt that its tokens lack (`Prompter.lead`).
     """
 
     readings: list[Reading]
     is_cut: bool
+    lead: str = ""
 
 
 def checked_row(form: Form, row: Row) -> Row:
@@ -173,9 +175,11 @@ class Questions:
         }
         prompt = self._prompt(cells, place)
         is_text = isinstance(prompt, str)
+        lead = ""
         if is_text and not self._text_is_message:
             require_unicode(prompt, place)
             tokens = self._prompter.of_text(prompt)
+            lead = self._prompter.lead(prompt, tokens)
         else:
             others = self._prompter.encoder.other_cells(cells)
             if is_text and isinstance(self._task, RewardTask):  # the other columns are the reward function's
@@ -183,7 +187,7 @@ class Questions:
             messages = [{"role": "user", "content": prompt}] if is_text else prompt
             tokens = self._prompter.of_chat(prompt_chat(messages, others, place), is_text)
         kept = self._fitted(tokens)
-        return Question([Reading(tuple(kept))], len(kept) < len(tokens))
+        return Question([Reading(tuple(kept))], len(kept) < len(tokens), lead)
 
     def _prompt(self, cells: Cells, place: str) -> Any:
         """Return a row's prompt: a text, or messages."""

@@ -18,6 +18,7 @@ from itertools import accumulate, chain, pairwise
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zoray.data.chat.calls import CallParser
 from zoray.data.chat.checks import check_no_repr, check_prompt, check_turn, check_words, has_reply
 from zoray.data.chat.completion import Stops, any_of, prompt_and_completion
 from zoray.data.chat.messages import Chat
@@ -201,6 +202,16 @@ class ChatTemplate:
             return text
 
         return self._renderer(chat).in_any_style(messages, checked_text)
+
+    def last_turn(self, chat: Chat) -> str:
+        """Return what a model generates for a chat's last message, without the stop token."""
+        messages = chat.messages
+        _, text = self._renderer(chat).in_any_style(messages, lambda style: self._stops.generated(style, messages))
+        return self._stops.pattern.split(text)[0]
+
+    def call_parser(self, chat: Chat, response_template: Mapping[str, Any] | None) -> CallParser:
+        """Return what parses the calls of a chat's tools. It raises a `ConfigError` if their format is unknown."""
+        return CallParser(self._renderer(chat), self._stops.ids, chat.options["tools"], response_template)
 
     def render(self, chat: Chat) -> list[Rendered]:
         """Return the texts of a chat. Each trained turn is in one of them, from its prompt's end through a stop token.

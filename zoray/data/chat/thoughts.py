@@ -63,13 +63,14 @@ class Thoughts:
             found = list(_HARMONY.finditer(text))
             thoughts = [part["text"] for part in found if part["channel"] == "analysis"]
             answers = [part["text"] for part in found if part["channel"] == "final"]
-            return Parts(self._plain("\n".join(thoughts)).strip(), self._plain("".join(answers[-1:])))
+            return Parts(self.plain("\n".join(thoughts)).strip(), self.plain("".join(answers[-1:])))
         end = max((closing.end() for closing in self._closing.finditer(text)), default=0)
         if (is_open and not end) or text[end:].lstrip().startswith(tuple(self._tags)):
             end = len(text)
         if not (end or is_open):
             return None
-        return Parts(self._plain(self._marks.sub("", text[:end])).strip(), self._plain(text[end:]).lstrip())
+        return Parts(self.plain(self._marks.sub("", text[:end])).strip(), self.plain(text[end:]).lstrip())
 
-    def _plain(self, text: str) -> str:
+    def plain(self, text: str) -> str:
+        """Return a text without its special tokens."""
         return self._special.sub("", text)

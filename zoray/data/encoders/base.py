@@ -203,6 +203,10 @@ class Encoder(Generic[_Section]):
         texts = [cells.get(column) for column in columns(self._prompt_template)]
         return any(isinstance(text, str) and text.lstrip().startswith(f"{system.strip()}\n") for text in texts)
 
+    def last_turn(self, chat: Chat) -> str:
+        """Return what a model generates for a chat's last message. Raises ModelError if the run has no template."""
+        return self.template.last_turn(chat)
+
     def is_formatted(self, text: str) -> bool:
         """Return whether a text has been through the run's chat template already."""
         return self.has_template and self.template.has_formatted(text)

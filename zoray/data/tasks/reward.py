@@ -63,7 +63,8 @@ class Reward(Task[RewardTask]):
         self._samples = task.samples if samples_here else 1
         temperature = task.temperature if samples_here else 0.0
         ends = self.prompting["stop_tokens"] if self.prompting else []
-        self.generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends)
+        is_plain = not (self.prompting or self.encoder.seq2seq)
+        self.generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends, is_plain)
 
     @cached_property
     def columns(self) -> list[str]:

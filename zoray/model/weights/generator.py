@@ -46,6 +46,7 @@ class Generator:
         temperature: Sampling temperature, or 0 for greedy decoding. The seeds are the batch's `draws` (rows,), so both
             signs of a perturbation get the same random numbers, and differ only by their weights.
         end_tokens: Ids that end a turn in the chat template, at which a base model does not stop by itself.
+        continues: Whether a completion continues plain text. Decoded alone, it may lose its first space.
 
     Attributes:
         tokens: Number of tokens generated so far.
@@ -59,6 +60,7 @@ class Generator:
         stops: Sequence[str],
         temperature: float = 0.0,
         end_tokens: Sequence[int] = (),
+        continues: bool = False,
     ) -> None:
         self.tokenizer = tokenizer
         self.stops = list(stops)
@@ -67,6 +69,7 @@ class Generator:
         self.tokens = 0
         self.max_new_tokens = max_new_tokens
         self.padding = padding
+        self._before = self.token_ids(["a"])[0] if continues else []
         self._stop_tokens = {ids[0] for ids in self.token_ids(self.stops) if len(ids) == 1}
         self._settings: dict[str, object] = {
             "max_new_tokens": max_new_tokens,
@@ -116,7 +119,7 @@ class Generator:
         tokens = tokens[:end]
         written = tokens[:-1] if tokens[-1] in end_tokens else tokens
         self.tokens += len(written)
-        text = self._decode(written)
+        text = self._decode(self._before + written).removeprefix(self._decode(self._before))
         for stop in self.stops:
             text = text.split(stop, 1)[0]
         return Completion(text, tokens, logprobs[: len(tokens)], end is None)

@@ -31,12 +31,13 @@ from zoray.run.usage.conventions import (
     end_of_thought,
     few_shot_length,
     input_length,
-    keeps_special_tokens,
     merges_white_space,
     pair_separator,
     reads_text_as_message,
     stop_texts,
+    surplus_space,
     with_prompt,
+    writes_turns,
 )
 from zoray.run.usage.generation import off_in_sampler
 from zoray.schema import RunConfig
@@ -175,7 +176,8 @@ def _of_prompt(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, A
         "truncates": isinstance(task, GenerationTask),
         "max_new_tokens": completion_length(task),
         "text_is_message": reads_text_as_message(config, header),
-        "keeps_special_tokens": keeps_special_tokens(config, tokenizer, header),
+        "writes_turns": writes_turns(config, tokenizer, header),
+        "surplus_space": surplus_space(config, tokenizer, header),
         "stops": stops,
         "turned_off": off_in_sampler(config, header),
         "stop_tokens": sorted({*stop_tokens_of(config, header.get("prompting"), tokenizer), *single_tokens}),

@@ -80,15 +80,21 @@ def end_of_thought(config: RunConfig, tokenizer: Any) -> str:
     return next((tag for tag in (_FINAL_CHANNEL, *TAGS.values()) if tag in template), "")
 
 
-def keeps_special_tokens(config: RunConfig, tokenizer: Any, header: Header) -> bool:
-    """Return whether a predicted completion needs its special tokens, which mark calls of tools or a thought's end."""
-    if not template_text(config, tokenizer) or (
-        "prompting" not in header and Trait.UNRECORDED_CHATS not in config.traits
-    ):
-        return False
-    special = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
-    ending = end_of_thought(config, tokenizer)
-    return bool(json.loads(header.get("tools", "[]"))) or any(token in ending for token in special)
+def writes_turns(config: RunConfig, tokenizer: Any, header: Header) -> bool:
+    """Return whether completions are turns of a chat. They keep special tokens, which mark calls and thoughts."""
+    has_chats = "prompting" in header or Trait.UNRECORDED_CHATS in config.traits
+    return has_chats and bool(template_text(config, tokenizer))
+
+
+def surplus_space(config: RunConfig, tokenizer: Any, header: Header) -> str:
+    """Return the pattern of the white space that is no part of a predicted completion, or an empty text."""
+    task = config.task
+    if isinstance(task, RewardTask) and Trait.STRIPPED_COMPLETIONS not in config.traits:
+        return ""
+    is_framed = writes_turns(config, tokenizer, header) or is_seq2seq(config.model_keys)
+    if is_framed or isinstance(task, GenerationTask | RewardTask):
+        return r"\A\s+|\s+\Z"
+    return r"\A (?=\S)"  # it joins a prompt and its answer
 
 
 def prompting_of(header: Header) -> Prompting | None:

@@ -7,8 +7,9 @@ import logging
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Self
 
+from zoray.data.chat.messages import Chat
 from zoray.data.chat.references import REFERENCE_NAMES, reward_reference, without_thought
-from zoray.data.chat.thoughts import Thoughts
+from zoray.data.chat.thoughts import Parts, Thoughts
 from zoray.data.prompting import template_text
 from zoray.data.source import Cells
 from zoray.data.tasks.reward import Reward, rows_of
@@ -130,8 +131,13 @@ class RewardFunction(Scorer):
             return
         thoughts = Thoughts(task.tokenizer, template_text(config, task.tokenizer))
 
+        def last_turn(chat: Chat) -> str:
+            """Return a turn with calls as a reward gets the model's: its special tokens only mark a thought."""
+            text = task.encoder.last_turn(chat)
+            return (thoughts.parts(text) or Parts("", thoughts.plain(text))).answer
+
         def read(cells: Cells) -> str | None:
-            reference = reward_reference(task.settings.prompt, cells, "task.reward")
+            reference = reward_reference(task.settings.prompt, cells, "task.reward", last_turn)
             return reference and without_thought(reference, thoughts)
 
         firsts = [task.batch([0]), task.eval_batch(0)] if task.eval_batches else [task.batch([0])]
