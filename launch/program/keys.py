@@ -103,7 +103,7 @@ class TaskKeys(TypedDict, total=False):
     stop: str | Sequence[str]
     """Text that ends an answer."""
     max_new_tokens: int
-    """Most tokens that are generated."""
+    """Most tokens that are generated. With longer answers, the default is twice the longest."""
     reward: Code | Sequence[Code]
     """The function that scores completions, `package.module:function`, or a reward model, or a list; `zoray.rewards`
     has some. Needed unless a judge, an environment or a teacher scores them.

@@ -32,6 +32,7 @@ from zoray.model.forward.loss import evaluate_in_parts
 from zoray.model.weights.source import load_tokenizer
 from zoray.run.folder import RunFolder
 from zoray.run_file.file_forms import with_held_out_forms
+from zoray.run_file.row_length import covering_held_out
 from zoray.schema import RunConfig
 from zoray.step.batches import Batches
 from zoray.step.loading.load import make_batches
@@ -135,7 +136,7 @@ class Predictor:
             ConfigError: The run has no held-out data.
         """
         config = self.config
-        whole = config.model_copy(update={"max_eval_samples": None})
+        whole = covering_held_out(config).model_copy(update={"max_eval_samples": None})
         task, batches, held_out = self._held_out(whole)
         task.count_also_trained()
         if not task.eval_batches:

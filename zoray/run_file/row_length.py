@@ -21,7 +21,7 @@ from zoray.schema.pass_size import PASS_TOKENS
 from zoray.schema.privacy import hiding_key
 from zoray.schema.section import listed
 from zoray.schema.tasks.base import TaskSection
-from zoray.schema.tasks.supervised import ClassificationTask
+from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask
 from zoray.system.files import File, exists
 from zoray.system.progress import printing_progress, with_progress
 
@@ -48,11 +48,12 @@ def fill_in_length(data: dict[str, Any], where: str) -> None:
         ConfigError: The data are hidden, and the model has a long context.
     """
     task = data["task"]
+    with_room = _fill_in_new_tokens(data)
     if "max_length" in task:
         return
     task.setdefault("predict_whole_rows", True)
     try:
-        config = RunConfig.model_validate({**data, "max_steps": 1})
+        config = RunConfig.model_validate({**data, "max_steps": 1, "task": task | with_room})
         context = context_of(config)
     except (ValidationError, ModelError):  # the run reports it
         return
@@ -77,6 +78,22 @@ def fill_in_length(data: dict[str, Any], where: str) -> None:
         why = "is the model's context" if length == context else "covers the longest row"
         _log.warning("task.max_length is not given: %d %s", length, why)
     _split_long_batches(data, config, length)
+
+
+def covering_held_out(config: RunConfig) -> RunConfig:
+    """Return a stored run's keys with a length that cuts no held-out row, if `predict` would read such a row whole."""
+    task = config.task
+    # More few-shot examples would fit into a longer row, and they are part of the run.
+    if not (task.predict_whole_rows and task.eval and _is_measurable(task)) or getattr(task, "examples", 0):
+        return config
+    context = context_of(config)
+    if task.max_length >= context:
+        return config
+    try:
+        needed = _measured(config.model_copy(update={"task": task.model_copy(update={"train": []})}), context)
+    except DataError:  # opening the task reports it
+        return config
+    return _with_length(config, int(min(needed, context)))
 
 
 def context_of(config: RunConfig) -> float:
@@ -148,6 +165,49 @@ def _split_long_batches(data: dict[str, Any], config: RunConfig, length: int) ->
         _log.warning("memory.max_tokens is not given: batches of more than %d tokens are split", limit)
 
 
+def _fill_in_new_tokens(data: dict[str, Any]) -> dict[str, int]:
+    """Raise the default `task.max_new_tokens` of the kind `generation` to twice the longest answer, if it cuts one.
+
+    Returns:
+        The usual `max_length` with room for those tokens, as a key. Nothing if the default stays.
+    """
+    task = data["task"]
+    if "max_new_tokens" in task or hiding_key(data):
+        return {}
+    from zoray.data.source import find_files
+    from zoray.run_file.data_size import with_tokenizer
+
+    with suppress(ValidationError, ConfigError, DataError, ModelError):  # the run reports it
+        config = RunConfig.model_validate({**data, "max_steps": 1})
+        keys = config.task
+        if not isinstance(keys, GenerationTask) or leaves_data([*listed(keys.train), *listed(keys.eval)]):
+            return {}
+        files = find_files(keys.train) + (find_files(keys.eval, held_out=True) if keys.eval else [])
+        longest = with_tokenizer(_longest_answer, config, files, keys.max_new_tokens)
+        room = keys.max_length // 2 if "max_length" in task else context_of(config) / 2
+        if longest >= keys.max_new_tokens and room > keys.max_new_tokens:
+            task["max_new_tokens"] = int(min(2 * longest, room))
+            text = "task.max_new_tokens is not given: %d, since the longest answer has %d tokens"
+            _log.warning(text, task["max_new_tokens"], longest)
+            return {"max_length": int(min(keys.max_length + task["max_new_tokens"], 2 * room))}
+    return {}
+
+
+def _longest_answer(config: RunConfig, files: list[File], least: float) -> int:
+    """Return the tokens of the longest answer that may have `least` of them, or 0."""
+    from zoray.data.encoders.supervised import GenerationEncoder
+    from zoray.data.parallel import row_chunks
+    from zoray.data.tokens import token_ids
+    from zoray.model.weights.source import load_tokenizer
+
+    encoder = GenerationEncoder(config, load_tokenizer(config.model_keys))
+    longest = 0
+    for chunk in row_chunks(row for row in _rows(encoder, files) if _bytes(row) >= least):
+        answers = [answer for row in chunk for answer in encoder.references(*row)]
+        longest = max(longest, *map(len, token_ids(encoder.tokenizer, answers)))
+    return longest
+
+
 def _measured(config: RunConfig, context: float) -> float:
     """Return a length from the configuration's on that cuts no row, or infinity if the context does."""
     from zoray.data.forms import files_by_form
@@ -157,7 +217,7 @@ def _measured(config: RunConfig, context: float) -> float:
     task = config.task
     if leaves_data([*listed(task.train), *listed(task.eval)]):
         raise DataError("The data are not on this machine.")
-    files = find_files(task.train)
+    files = find_files(task.train) if task.train else []
     if task.eval is not None:
         files += find_files(task.eval, held_out=True)
     length: float = task.max_length

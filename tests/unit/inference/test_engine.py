@@ -1,9 +1,11 @@
 """The model gets the whole question and gives the whole answer, and what is cut all the same is marked."""
 
 import json
+import math
 import re
 from contextlib import chdir
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 import torch
@@ -73,6 +75,17 @@ def test_a_length_that_the_user_wrote_stays_a_limit(tmp_path, task):
     run = Trained(tmp_path, labeled_rows(12), task | {"max_length": 32})
     assert [result.cut for result in run.predict("film is good", FILLER * 8)] == [None, "input"]
     assert "task.max_length (32)" in run.predictor.input_limit(run.form)
+
+
+def test_an_evaluation_reads_longer_rows_as_a_prediction_does(tmp_path):
+    run = Trained(tmp_path, labeled_rows(12))
+    rows = [{"text": FILLER * 14 + label, "label": label} for label in LABELS]
+    (tmp_path / "test.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    stored = open_run(str(tmp_path / "runs" / "r"), "runs", overrides=[f"task.eval={tmp_path / 'test.jsonl'}"])
+    classes = run.predictor.engine.classes
+    results = zip(rows, run.predict(*rows), strict=True)
+    losses = [-math.log(result.probabilities[classes.index(row["label"])]) for row, result in results]
+    assert Predictor(*stored, None).evaluate().evaluation.loss == pytest.approx(fmean(losses), rel=1e-4)
 
 
 def test_a_completion_runs_to_its_stop_unless_it_is_limited(tmp_path):

@@ -1,6 +1,7 @@
 """On GPUs, a default pass of long examples has fewer of them. Nothing else of the run changes."""
 
 import json
+import shutil
 
 import pytest
 import yaml
@@ -102,3 +103,25 @@ def test_a_stored_run_keeps_its_size_when_its_data_change(write, tmp_path):
     (tmp_path / "config.yaml").write_text(dump(load(write([3000]))))
     write([20])
     assert load(tmp_path / "config.yaml", stored=True).per_pass_batch_size == 2
+
+
+@pytest.mark.parametrize(
+    ("tokens", "keys", "most"),
+    [
+        (20, [], 50),
+        (60, [], 120),
+        (400, [], 800),
+        (60, ["task.max_length=200"], 100),
+        (60, ["task.max_new_tokens=9"], 9),
+    ],
+)
+def test_scores_of_generation_cover_the_longest_answer(tmp_path, tokens, keys, most):
+    model = shutil.copytree(MODEL, tmp_path / "model")
+    described = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(described | {"max_position_embeddings": 4096}))
+    rows = [{"question": "Say", "answer": "the" + " the" * (count - 1)} for count in (3, tokens)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    task = {"kind": "generation", "train": "rows.jsonl", "prompt": "{question}"}
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump({"model": str(model), "optimizer": "adamw", "task": task}))
+    task = load(tmp_path / "run.yaml", keys).task
+    assert task.max_new_tokens == most < task.max_length

@@ -226,7 +226,12 @@ class GenerationTask(PromptTask):
         "answer", "Expression for the right answer: a text, or a list of texts.", fixed=True, min_length=1
     )
     stop: str = key("\n", "Text that ends an answer.", fixed=True, min_length=1)
-    max_new_tokens: int = key(50, "Most tokens that are generated.", fixed=True, ge=1)
+    max_new_tokens: int = key(
+        50,
+        "Most tokens that are generated. With longer answers, the default is twice the longest.",
+        fixed=True,
+        ge=1,
+    )
 
     @property
     def expressions(self) -> tuple[str, ...]:
