@@ -335,7 +335,7 @@ class RunKeys(TypedDict, total=False):
     """For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait
     for stragglers and the network. The result still does not depend on the machines (docs/scaling.md). Default: 1
     for `adamw`, and for `calibrated` without a reward, with a fixed batch, at least 300 steps and the memory for
-    it. Otherwise 0.
+    it; 2 if `adamw` trains a classification head. Otherwise 0.
     """
     bytes_per_step: int
     """For `muon`: size limit of a commit, and of each pass's message."""

@@ -1,4 +1,4 @@
-"""The default of `delay`: one step where that costs no eval loss and fits into memory, and otherwise none.
+"""The default of `delay`: the longest that costs no eval loss and fits into memory.
 
 It follows from the run file and the model's config.json. So neither `replicas` nor a machine's free memory changes the
 result. benchmarks/elasticity/delay.py has the measurement.
@@ -49,17 +49,20 @@ def default_delay(config: RunConfig, written: Mapping[str, Any]) -> int:
     """Return the delay of a new run whose keys are `written`, and log a default that is not 0."""
     if written.get("delay") is not None or not config.has_one_size or not ties_with_delay(config):
         return config.delay
+    # Two steps cost text some eval loss, and are not measured with SPSA.
+    is_adamw_classifier = config.recipe_rules.backpropagates and config.task.architecture == "classifier"
     try:
-        delayed = RunConfig.model_validate({**written, "delay": 1})
+        delayed = [RunConfig.model_validate({**written, "delay": n}) for n in ((2, 1) if is_adamw_classifier else (1,))]
         shapes = rough_shapes(config.model_keys)
-        if shapes is None or not _has_memory(delayed, shapes):
-            return 0
+        delay = next((one.delay for one in delayed if shapes is not None and _has_memory(one, shapes)), 0)
     except ValidationError:  # this kind of run cannot have one
         return 0
     except (ModelError, ConfigError):  # the run reports it, unless only the cluster has the model
         return 0
-    _log.warning("delay is not given: 1 is the default from %d steps on, so replicas overlap steps", LEAST_STEPS)
-    return 1
+    if delay:
+        text = "delay is not given: %d is the default from %d steps on, so replicas overlap steps"
+        _log.warning(text, delay, LEAST_STEPS)
+    return delay
 
 
 def ties_with_delay(config: RunConfig) -> bool:
@@ -74,7 +77,7 @@ def _has_memory(delayed: RunConfig, shapes: ModelShapes) -> bool:
     # A pass is split if memory is short, so only the smallest must fit.
     without, with_delay = (
         needs(delayed.model_copy(update={"delay": delay, PASS_SIZE_KEYS[delayed.estimator]: 1}), shapes)
-        for delay in (0, 1)
+        for delay in (0, delayed.delay)
     )
     if not delayed.gpus_per_replica:
         return sum(with_delay.host.values()) <= _MOST_HOST_MEMORY * sum(without.host.values())

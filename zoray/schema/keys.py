@@ -309,7 +309,7 @@ class TopLevelKeys(Section):
         "For adapters: a step's passes begin before this many earlier steps are committed, so replicas need not wait "
         "for stragglers and the network. The result still does not depend on the machines (docs/scaling.md). "
         "Default: 1 for `adamw`, and for `calibrated` without a reward, with a fixed batch, at least 300 steps and the "
-        "memory for it. Otherwise 0.",
+        "memory for it; 2 if `adamw` trains a classification head. Otherwise 0.",
         fixed=True,
     )
     bytes_per_step: int = key(

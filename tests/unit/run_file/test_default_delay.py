@@ -35,6 +35,13 @@ def path(tmp_path):
     return tmp_path / "run.yaml"
 
 
+def classification(folder):
+    """Return the override for a task with a new head."""
+    rows = (json.dumps({"text": f"the {row}", "label": row % 2}) + "\n" for row in range(64))
+    (folder / "labels.jsonl").write_text("".join(rows))
+    return "task=" + json.dumps({"kind": "classification", "train": str(folder / "labels.jsonl"), "max_length": 32})
+
+
 @pytest.mark.parametrize(
     ("overrides", "delay"),
     [
@@ -65,6 +72,11 @@ def path(tmp_path):
 )
 def test_the_delay_of_a_new_run(path, overrides, delay):
     assert load(path, overrides).delay == delay
+
+
+@pytest.mark.parametrize(("keys", "delay"), [([], 2), (["trainable=calibrated"], 1), (["max_steps=299"], 0)])
+def test_a_classifier_with_adamw_overlaps_two_steps(path, tmp_path, keys, delay):
+    assert load(path, [L4, classification(tmp_path), *keys]).delay == delay
 
 
 def test_only_the_delay_changes_and_the_user_is_told(path, caplog, tmp_path):
@@ -101,13 +113,10 @@ def test_render_leaves_a_default_to_the_head(path, tmp_path, overrides, written,
     assert load(tmp_path / "head.yaml", [f"model={local}", f"task.train={tmp_path / 'rows.jsonl'}"]).delay == delay
 
 
-def test_a_calibrated_classifier_on_shards_has_work_for_16_processes_at_any_length(path, tmp_path):
-    rows = (json.dumps({"text": f"the {row}", "label": row % 2}) + "\n" for row in range(64))
-    (tmp_path / "labels.jsonl").write_text("".join(rows))
-    task = {"kind": "classification", "train": str(tmp_path / "labels.jsonl"), "max_length": 32}
-    keys = [L4, f"task={json.dumps(task)}", "trainable=calibrated", "memory={kind: zero3, shards: 2}"]
+def test_a_calibrated_classifier_on_shards_keeps_its_groups_whole_at_any_length(path, tmp_path):
+    keys = [L4, classification(tmp_path), "trainable=calibrated", "memory={kind: zero3, shards: 2}"]
     short, long = (load(path, [*keys, f"max_steps={steps}"]) for steps in (9, 300))
-    assert (len(short.passes), short.delay, len(long.passes), long.delay) == (16, 0, 8, 1)
+    assert (len(short.passes), short.delay, len(long.passes), long.delay) == (4, 0, 4, 1)
     assert open_keys(RunFile(path, keys), long) == {"delay": None, "directions_per_pass": None}
 
 
