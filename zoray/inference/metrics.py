@@ -30,7 +30,7 @@ from zoray.ledger.header import Header
 from zoray.model.replica import Replica
 from zoray.model.weights.generator import Completion
 from zoray.model.weights.quiet import quiet
-from zoray.run.usage.conventions import completion_length, context_length, surplus_space
+from zoray.run.usage.conventions import completion_length, context_length, framing_space
 from zoray.schema import RunConfig
 from zoray.schema.section import listed
 from zoray.schema.tasks.reward import RewardTask
@@ -75,6 +75,7 @@ class Metrics:
         self._tokenizer = task.tokenizer
         self._thoughts = Thoughts(task.tokenizer, template_text(config, task.tokenizer))
         header: Header = {"prompting": task.prompting} if task.prompting else {}  # type: ignore[typeddict-item]
+        self._frame = re.compile(framing_space(config, task.tokenizer, header))
         with quiet():
             rows = answered_rows(config, task)
             references = [text for row in rows for text in listed(row.reference)]
@@ -151,15 +152,14 @@ class Metrics:
             row = checked_row(form, (cells, place))
             (question,) = questions[id(form)].of([row])
             self._leads[question.readings[0].tokens] = question.lead
-            plain = self._plain(reference, header) if isinstance(reference, str) else reference
+            plain = self._plain(reference) if isinstance(reference, str) else reference
             given: Cells = dict.fromkeys(REFERENCE_NAMES if reference else (), plain)
             yield Episode(list(question.readings[0].tokens), questions[id(form)].prompt(*row), cells=given | cells)
 
-    def _plain(self, reference: str, header: Header) -> str:
+    def _plain(self, reference: str) -> str:
         """Return a reference without its thought, and with the white space that the model's answer would keep."""
-        surplus = surplus_space(self._config, self._tokenizer, header)
-        if surplus and self._thoughts.parts(reference) is None:
-            return re.sub(surplus, "", reference)
+        if self._thoughts.parts(reference) is None:
+            return self._frame.sub("", reference)
         return without_thought(reference, self._thoughts)
 
     def _answers(self, replica: Replica, header: Header, device: str, own: list[int]) -> dict[int, list[Episode]]:
@@ -185,7 +185,7 @@ class Metrics:
         return [
             Episode(asked.prompt, failure=reason(one.error))
             if one.error
-            else self._answered(asked, engine.answer_in(one.text), one.tokens)
+            else self._answered(asked, self._frame.sub("", one.text), one.tokens)
             for asked, one in zip(group, generations, strict=True)
         ]
 

@@ -98,9 +98,8 @@ def test_a_backward_pass_keeps_no_streamed_layer(tmp_path: Path, bits: int, monk
         return values
 
     monkeypatch.setattr(Streamed, "_fetch", counted)
-    monkeypatch.setattr(Streamed, "_release", lambda store, values: None)  # so that each copy has new memory
     trained(config, *load_placed(config))
-    assert max(counts) <= 3
+    assert max(counts) == 2
 
 
 def test_loading_tells_of_its_progress(

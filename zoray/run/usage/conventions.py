@@ -86,15 +86,18 @@ def writes_turns(config: RunConfig, tokenizer: Any, header: Header) -> bool:
     return has_chats and bool(template_text(config, tokenizer))
 
 
-def surplus_space(config: RunConfig, tokenizer: Any, header: Header) -> str:
-    """Return the pattern of the white space that is no part of a predicted completion, or an empty text."""
-    task = config.task
-    if isinstance(task, RewardTask) and Trait.STRIPPED_COMPLETIONS not in config.traits:
-        return ""
+def framing_space(config: RunConfig, tokenizer: Any, header: Header) -> str:
+    """Return the pattern of the white space that only frames an answer."""
     is_framed = writes_turns(config, tokenizer, header) or is_seq2seq(config.model_keys)
-    if is_framed or isinstance(task, GenerationTask | RewardTask):
+    if is_framed or isinstance(config.task, GenerationTask) or Trait.STRIPPED_COMPLETIONS in config.traits:
         return r"\A\s+|\s+\Z"
     return r"\A (?=\S)"  # it joins a prompt and its answer
+
+
+def surplus_space(config: RunConfig, tokenizer: Any, header: Header) -> str:
+    """Return the pattern of what a prediction leaves out, or an empty text: a reward has had that space too."""
+    is_verbatim = isinstance(config.task, RewardTask) and Trait.STRIPPED_COMPLETIONS not in config.traits
+    return "" if is_verbatim else framing_space(config, tokenizer, header)
 
 
 def prompting_of(header: Header) -> Prompting | None:
