@@ -1,8 +1,9 @@
 """The self-check that a weight store does not spoil a backward pass.
 
 A store that streams or gathers weights uses their memory again. A layer that keeps a view of its weight past
-checkpointing then backpropagates through another block's weights, while its loss is right. So one pass is repeated on
-copies that nothing overwrites, and must give the same gradient. That takes the memory of one more block.
+checkpointing then backpropagates through another block's weights, while its loss is right. One that keeps the parameter
+finds it empty. So one pass is repeated on copies that nothing overwrites, and must give the same gradient. That takes
+the memory of one more block.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ def check_store(model: nn.Module, store: WeightStore, taps: Taps, repeat: Callab
         return
     finally:
         del vars(store)["held"]
+        copies.take_back()
     fault = None
     if changed := [name for name, parameter in model.named_parameters() if parameter in copies.changed]:
         fault = f"{shorten(changed)} had other values than in the forward"
@@ -80,10 +82,12 @@ class _Copies:
         self._in_blocks = {parameter for block in listed_modules(model) for parameter in block.parameters()}
         self._samples: dict[nn.Parameter, torch.Tensor] = {}
         self._alive: list[WeakSet[torch.UntypedStorage]] = []
+        self._emptied: dict[nn.Parameter, torch.Tensor] = {}
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
         """Take the place of `WeightStore.held`."""
+        self.take_back()
         with self._held(parameters):
             originals = {parameter: parameter.data for parameter in parameters if parameter in self._in_blocks}
             for parameter in originals:
@@ -92,8 +96,20 @@ class _Copies:
                 self._copy(list(originals))
                 yield
             finally:
+                copies = {parameter: parameter.data for parameter in originals}
                 for parameter, values in originals.items():
                     parameter.data = values
+        # A layer may read the parameter itself in the backward pass. On copies it gets that right, and so differs.
+        for parameter, values in copies.items():
+            if parameter.data_ptr() != originals[parameter].data_ptr():  # the store has emptied it
+                self._emptied[parameter] = parameter.data
+                parameter.data = values
+
+    def take_back(self) -> None:
+        """Empty the parameters of the last block, which have kept their copies."""
+        while self._emptied:
+            parameter, nothing = self._emptied.popitem()
+            parameter.data = nothing
 
     def _compare(self, parameter: nn.Parameter) -> None:
         raw = parameter.data.contiguous().view(-1).view(torch.uint8)
