@@ -84,7 +84,7 @@ def covering_held_out(config: RunConfig) -> RunConfig:
     """Return a stored run's keys with a length that cuts no held-out row, if `predict` would read such a row whole."""
     task = config.task
     # More few-shot examples would fit into a longer row, and they are part of the run.
-    if not (task.predict_whole_rows and task.eval and _is_measurable(task)) or getattr(task, "examples", 0):
+    if not (task.predict_whole_rows and task.eval and _is_measurable(task)) or vars(task).get("examples"):
         return config
     context = context_of(config)
     if task.max_length >= context:

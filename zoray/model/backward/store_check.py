@@ -82,34 +82,39 @@ class _Copies:
         self._in_blocks = {parameter for block in listed_modules(model) for parameter in block.parameters()}
         self._samples: dict[nn.Parameter, torch.Tensor] = {}
         self._alive: list[WeakSet[torch.UntypedStorage]] = []
-        self._emptied: dict[nn.Parameter, torch.Tensor] = {}
+        self._emptied: dict[nn.Parameter, tuple[torch.Tensor, int]] = {}
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
         """Take the place of `WeightStore.held`."""
         self.take_back()
-        with self._held(parameters):
-            originals = {parameter: parameter.data for parameter in parameters if parameter in self._in_blocks}
-            for parameter in originals:
-                self._compare(parameter)
-            try:
-                self._copy(list(originals))
-                yield
-            finally:
-                copies = {parameter: parameter.data for parameter in originals}
-                for parameter, values in originals.items():
+        originals: dict[nn.Parameter, torch.Tensor] = {}
+        copies: dict[nn.Parameter, torch.Tensor] = {}
+        try:
+            with self._held(parameters):
+                originals = {parameter: parameter.data for parameter in parameters if parameter in self._in_blocks}
+                for parameter in originals:
+                    self._compare(parameter)
+                try:
+                    self._copy(list(originals))
+                    copies = {parameter: parameter.data for parameter in originals}
+                    yield
+                finally:
+                    for parameter, values in originals.items():
+                        parameter.data = values
+        finally:  # checkpointing ends the repetition of a block with an exception
+            # A layer may read the parameter itself in the backward pass. On copies it gets that right, and so differs.
+            for parameter, values in copies.items():
+                if parameter.data_ptr() != originals[parameter].data_ptr():  # the store has emptied it
+                    self._emptied[parameter] = parameter.data, values.data_ptr()
                     parameter.data = values
-        # A layer may read the parameter itself in the backward pass. On copies it gets that right, and so differs.
-        for parameter, values in copies.items():
-            if parameter.data_ptr() != originals[parameter].data_ptr():  # the store has emptied it
-                self._emptied[parameter] = parameter.data
-                parameter.data = values
 
     def take_back(self) -> None:
         """Empty the parameters of the last block, which have kept their copies."""
         while self._emptied:
-            parameter, nothing = self._emptied.popitem()
-            parameter.data = nothing
+            parameter, (nothing, address) = self._emptied.popitem()
+            if parameter.data_ptr() == address:  # otherwise the store has filled it since
+                parameter.data = nothing
 
     def _compare(self, parameter: nn.Parameter) -> None:
         raw = parameter.data.contiguous().view(-1).view(torch.uint8)
