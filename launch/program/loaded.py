@@ -17,7 +17,7 @@ from launch.serving.request import RequestError, parse
 from launch.serving.served import generates_text
 from launch.terminal.outcome import step_to_load
 from zoray.errors import ConfigError, NumericsError, RunError
-from zoray.inference.generation import Generation
+from zoray.generation.completion import Generation
 from zoray.ledger.log import Ledger
 from zoray.run.folder import RunFolder
 from zoray.run.usage.conventions import prompting_of

@@ -19,7 +19,7 @@ from zoray.data.private_rows import make_split
 from zoray.data.prompting import VARIABLES, stop_tokens_of
 from zoray.data.source import Row
 from zoray.errors import DataError
-from zoray.inference.generation import CONTEXT_TOKENS, Detokenizer
+from zoray.generation.text import CONTEXT_TOKENS, Detokenizer
 from zoray.inference.questions import Questions
 from zoray.ledger.header import Header
 from zoray.ledger.log import Ledger

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from zoray.data.source import Row
 from zoray.errors import DataError
+from zoray.generation.completion import Ending, Generation
 from zoray.inference.engine import Engine, Prediction
 from zoray.inference.forms import Form
-from zoray.inference.generation import Ending, Generation
 
 _COMPLETIONS_AT_A_TIME = 16
 _ROWS_AT_A_TIME = 128

@@ -16,8 +16,8 @@ from zoray.data.chat.thoughts import Thoughts
 from zoray.data.chat.turns import Message
 from zoray.data.prompting import template_text
 from zoray.errors import ConfigError, DataError, ModelError
+from zoray.generation.completion import Generation, Sampling
 from zoray.inference.engine import Engine
-from zoray.inference.generation import Generation, Sampling
 from zoray.inference.prompts import NoTemplate, Prompter
 from zoray.run.usage.conventions import stop_texts
 from zoray.schema import RunConfig

@@ -10,7 +10,7 @@ from typing import Any
 
 from zoray.data.chat.thoughts import Parts, Thoughts
 from zoray.data.chat.turns import TAGS, Message
-from zoray.inference.generation import overlap
+from zoray.generation.text import overlap
 
 _MARKS = (*TAGS, *TAGS.values())
 

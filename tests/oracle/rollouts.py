@@ -24,11 +24,12 @@ from tests.oracle.functions import RECORD
 from tests.oracle.rows import Row
 from tests.oracle.sides import Tokens, tokenizer_of
 from tests.support.local_run import LocalRun
+from zoray.generation.turns import Context
 from zoray.model.forward.batch import TEMPERATURE
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
 from zoray.step.gradients.policy_gradient import PolicyGradient
-from zoray.step.rollouts.episodes import Context, Episode
+from zoray.step.rollouts.episodes import Episode
 from zoray.step.rollouts.groups import Rollouts
 from zoray.step.rollouts.player import Player
 from zoray.step.rollouts.scoring import Scoring

@@ -15,9 +15,16 @@ from tests.support.families import FAMILIES, make_family
 from tests.support.four_bits import model_keys
 from tests.support.local_run import LocalRun
 from tests.support.tiny_models import SENTENCES, make_model
+from zoray.generation.completion import Generation, Sampling
+from zoray.generation.decoder import Decoder
+from zoray.generation.packed import PackedDecoder
+from zoray.generation.text import Detokenizer
+from zoray.inference.network import Network
 from zoray.model import gpu_path
 from zoray.model.forward import packed_rows
 from zoray.model.replica import Replica
+from zoray.model.weights.source import load_tokenizer
+from zoray.step.loading.load import load_model
 from zoray.system import capture, graphs
 from zoray.system.transfers import host_copy
 
@@ -42,6 +49,15 @@ RUNS = {
     "mezo on padded rows": SPSA | {"method": "mezo", "trainable": "lora", "directions": 2, "learning_rate": 1e-3},
     # In float32: the probe from which its head starts magnifies the rounding of 16 bits to a few percent of the loss.
     "an encoder": ADAMW | {"task": {"kind": "classification"}, "model": "roberta", "dtype": "float32"},
+}
+REWARD = {"kind": "reward", "prompt": "{prompt} ", "chat": False, "max_new_tokens": 26, "stop": [" film"], "samples": 4}
+REWARD["reward"] = "tests.support.reward_functions:variety"
+SHORT = {"max_steps": 2, "max_eval_samples": 2}
+SAMPLING = {
+    "policy gradient": {"task": REWARD, "optimizer": "adamw", "batch_size": 2, "per_pass_batch_size": 2} | SHORT,
+    "evolution": {"task": REWARD | {"samples": 1}, "trainable": "lora", "method": "mezo", "learning_rate": 1e-3}
+    | {"directions": 2, "per_direction_batch_size": 2}
+    | SHORT,
 }
 ALL_KERNELS = ["buckets", "attention", "norm", "rotation", "activation", "loss"]
 
@@ -74,10 +90,48 @@ def write(folder, keys, longest=12):
     return folder / "run.yaml"
 
 
+@contextmanager
 def eagerly():
-    """Return a context in which replicas have their kernels, and no graphs."""
+    """Let replicas have their kernels, and no graphs."""
     follow = gpu_path.GpuPath.follow
-    return patch.object(gpu_path.GpuPath, "follow", lambda path, recorded, replays: follow(path, recorded, False))
+    with (
+        patch.object(gpu_path.GpuPath, "follow", lambda path, recorded, replays: follow(path, recorded, False)),
+        patch.object(graphs.Graphs, "_capture_if_repeated", lambda *_: None),
+    ):
+        yield
+
+
+@contextmanager
+def counted_tokens(tally):
+    """Yield what the host does for each token that is generated without a prompt beside it."""
+    tokens = []
+    go_on = PackedDecoder._continue
+
+    def counted(decoder, stretch):
+        before = tally.copy()
+        replays = decoder._graphs.replays
+        go_on(decoder, stretch)
+        tokens.append({"waits": 0, "is replayed": decoder._graphs.replays > replays} | dict(tally - before))
+
+    with patch.object(PackedDecoder, "_continue", counted):
+        yield tokens
+
+
+@contextmanager
+def frozen_positions():
+    """Let a graph keep the positions of the token with which it was captured."""
+    token = PackedDecoder._token
+    kept = []
+
+    def frozen(decoder, inputs):
+        if torch.cuda.is_current_stream_capturing():
+            inputs = inputs._replace(positions=next(old for old in kept if old.shape == inputs.positions.shape))
+        else:
+            kept.append(inputs.positions)
+        return token(decoder, inputs)
+
+    with patch.object(PackedDecoder, "_token", frozen):
+        yield
 
 
 def forgotten_tensors():
@@ -210,6 +264,7 @@ PLANTED = {
     "failing-activation": [partial(failing_kernel, "liger_kernel.ops.swiglu.swiglu_backward")],
     "frozen-length": [frozen_length],
     "frozen-length-unguarded": [frozen_length, unguarded],
+    "frozen-positions": [frozen_positions],
     "moved-buffer": [moved_buffer],
     "moved-buffer-unguarded": [moved_buffer, unguarded],
     "waiting-model": [waiting_model],
@@ -227,6 +282,7 @@ def train(config, replays, tally):
             stack.enter_context(planted())
         if not replays:
             stack.enter_context(eagerly())
+        tokens = stack.enter_context(counted_tokens(tally))
         run = LocalRun(config, device="cuda")
         worker = run.worker
         passes = []
@@ -249,6 +305,7 @@ def train(config, replays, tally):
         "kernels": run.header.get("kernels"),
         "is quantized": any(tensor.itemsize == 1 or tensor.dtype == torch.int32 for tensor in run.model.parameters()),
         "passes": passes,
+        "tokens": tokens,
         "replays": before,
         "eval replays": run.replica.gpu_path.graphs.replays - before,
         "graphs": run.replica.gpu_path.graphs.captured,
@@ -259,6 +316,29 @@ def train(config, replays, tally):
 def in_both_ways(config, tally):
     """Return the results of a run without graphs and with them. If its name is in `PLANTED`, those have that fault."""
     return {"eager": train(config, False, tally), "replayed": train(config, True, tally)}
+
+
+def serve_both_ways(config, tally):
+    """Return the completions of rows that join while others run, with and without graphs, as `in_both_ways` does."""
+    model = load_model(config).to("cuda")
+    tokenizer = load_tokenizer(config.model_keys)
+    results = {}
+    for way in ("eager", "replayed"):
+        decoder = Decoder(Network(model, 64, [6, 7, 8, 9]), 0, {}, needs_transformers=False)
+        decoder.graphs.is_on = way == "replayed"
+        rows = []
+        with counted_tokens(tally) as tokens:
+            for seed in range(10):
+                sampling = Sampling(seed % 3, 0.9 if seed > 6 else 1.0, seed)
+                prompt = [5, 6, 7, *range(8, 8 + seed)]
+                rows.append(Generation(prompt, 40 - seed, {9}, Detokenizer(tokenizer, [], []), sampling))
+                decoder.add(rows[-1])
+                for _ in range(4):
+                    decoder.step()
+            while decoder.generations:
+                decoder.step()
+        results[way] = {"completions": [(row.tokens, row.logprobs) for row in rows], "tokens": tokens}
+    return results
 
 
 def has_the_eager_bits(result):

@@ -6,7 +6,7 @@ import json
 from contextlib import nullcontext
 
 from tests.support.paths import MODEL
-from zoray.model.weights.generator import Completion
+from zoray.generation.completion import Completion
 
 FUNCTIONS = "tests.support.reward_functions"
 TASK = {"kind": "reward", "reward": f"{FUNCTIONS}:variety", "max_new_tokens": 6, "max_length": 32}

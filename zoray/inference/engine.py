@@ -14,9 +14,10 @@ from zoray.data.prompting import stop_tokens_of
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import sized_chunks, token_ids
 from zoray.errors import DataError, reason
-from zoray.inference.decoder import Decoder
+from zoray.generation.completion import Generation, Sampling
+from zoray.generation.decoder import Decoder
+from zoray.generation.text import CONTEXT_TOKENS, Detokenizer, special_stops
 from zoray.inference.forms import Form
-from zoray.inference.generation import CONTEXT_TOKENS, Detokenizer, Generation, Sampling
 from zoray.inference.network import Network, Placement
 from zoray.inference.questions import Question, Questions, checked_row
 from zoray.inference.scoring import Scorer
@@ -140,8 +141,8 @@ class Engine:
         """
         before = [] if is_turn or self.network.is_seq2seq else prompt[-CONTEXT_TOKENS:]
         text = Detokenizer(self.tokenizer, before, stops, is_turn, lead)
-        special = [self._added_tokens[stop] for stop in stops if stop in self._added_tokens]  # no text has these
-        return Generation(prompt, max_tokens, {*self._stop_tokens, *special}, text, sampling)
+        ends = {*self._stop_tokens, *special_stops(self.tokenizer, stops)}
+        return Generation(prompt, max_tokens, ends, text, sampling)
 
     def generate(self, generations: Sequence[Generation]) -> Iterator[Generation]:
         """Run generations together, and yield each in its order once it has ended."""
@@ -194,10 +195,6 @@ class Engine:
     @cached_property
     def _stop_tokens(self) -> list[int]:
         return stop_tokens_of(self._config, self._header.get("prompting"), self.tokenizer)
-
-    @cached_property
-    def _added_tokens(self) -> dict[str, int]:
-        return dict(self.tokenizer.get_added_vocab())
 
     @cached_property
     def _stops(self) -> list[str]:

@@ -21,6 +21,7 @@ from zoray.data.prompting import template_text
 from zoray.data.source import Cells
 from zoray.data.tokens import token_ids
 from zoray.errors import ConfigError, ZorayError, reason
+from zoray.generation.completion import Completion
 from zoray.inference.answered_rows import AnsweredRow, answered_rows
 from zoray.inference.engine import Engine
 from zoray.inference.on_replica import engine_on
@@ -28,7 +29,6 @@ from zoray.inference.questions import Questions, checked_row
 from zoray.ledger.evaluation import MetricSums
 from zoray.ledger.header import Header
 from zoray.model.replica import Replica
-from zoray.model.weights.generator import Completion
 from zoray.model.weights.quiet import quiet
 from zoray.run.usage.conventions import completion_length, context_length, framing_space
 from zoray.schema import RunConfig

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
+from zoray.generation.self_check import follows_trees, longest_row
 from zoray.model.forward.adapters import adapt, is_plain_lora
 from zoray.model.forward.linear import copied_forward, linear_forwards
 from zoray.model.forward.modules import linear_weight, replaced_forwards
 from zoray.model.weights.checks import max_positions
+from zoray.shards.base import is_partitioned
 from zoray.shards.sweeps import Sweeps
 from zoray.spsa.directions import shape_of
-from zoray.step.rollouts.row_cache import follows_trees
 from zoray.step.trainables.linear_probe import LinearProbe
 from zoray.system.devices import merges
-
-_T = TypeVar("_T")
 
 
 class Placement(NamedTuple):
@@ -58,6 +56,7 @@ class Network:
         self.model = inner
         adapt(inner)
         self.device, self._is_whole, self.processes = placement or Placement(self.model.device, True, Sweeps())
+        self.is_resident = self._is_whole and not any(map(is_partitioned, self.model.parameters()))
         self.context = min(context, max_positions(self.model) or context)
         self.vocabulary: int = shape_of(self.model.get_input_embeddings().weight)[0]
         self.is_seq2seq = bool(self.model.config.is_encoder_decoder)
@@ -73,10 +72,6 @@ class Network:
             with replaced_forwards(self._forwards or {}):
                 yield
 
-    def agreed(self, value: _T) -> _T:
-        """Return one value for all processes, so that they go on alike. Only one of a pipeline's has the logits."""
-        return self.processes.from_head(value) if self.processes.runs_jointly else self.processes.from_all(value)[0]
-
     def forget(self) -> None:
         """Drop the merged copies, after the model's weights have changed."""
         self._forwards = None
@@ -86,15 +81,9 @@ class Network:
         """Return up to which length the rows of a decoder may be read as one, with an attention of ours; or 0."""
         if self.is_seq2seq:
             return 0
-        settings = self.model.config.get_text_config()
         with self.running():
-            if not follows_trees(self.model, {"input_ids": torch.tensor([self.sample], device=self.device)}):
-                return 0
-        limits = [getattr(settings, name, None) for name in ("sliding_window", "attention_chunk_size", "floor_scale")]
-        rope = getattr(settings, "rope_parameters", None) or {}
-        if rope.get("rope_type") == "longrope":  # beyond it, the longest row changes the frequencies of all
-            limits.append(rope.get("original_max_position_embeddings"))
-        return float(min(filter(None, limits), default=math.inf))
+            is_packed = follows_trees(self.model, {"input_ids": torch.tensor([self.sample], device=self.device)})
+        return longest_row(self.model) if is_packed else 0
 
 
 def _merged(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:

@@ -8,13 +8,13 @@ from typing import Any
 
 import torch
 
+from zoray.generation.cache import token_bytes
 from zoray.inference.engine import Engine
 from zoray.inference.network import Placement
 from zoray.ledger.header import Header
 from zoray.model.replica import Replica
 from zoray.schema import RunConfig
 from zoray.shards.sweeps import Sweeps
-from zoray.step.rollouts.player import cache_bytes
 from zoray.system.devices import merges
 
 
@@ -33,7 +33,8 @@ def engine_on(
     memory = replica.memory
     gathered = sum(getattr(parameter, "ds_numel", 0) for parameter in replica.model.parameters())
     merged = 4 * gathered if merges(gathered, config.dtype == "float32") else 0  # bytes of `Network`'s copies
-    with memory.forwards(), memory.whole(rows * length * cache_bytes(replica.model) + merged) as gathers_nothing:
+    cached = rows * length * token_bytes(replica.model, torch.device(device))
+    with memory.forwards(), memory.whole(cached + merged) as gathers_nothing:
         is_whole = gathers_nothing and not memory.runs_jointly  # a shard of a pipeline has only some blocks
 
         def engine(processes: Sweeps) -> Engine:

@@ -76,6 +76,13 @@ class GpuPath:
         self._use(self.kernels.names - {kernel}, self.graphs.is_on)
         return self.despite_kernels(work)
 
+    def token_graphs(self) -> Graphs:
+        """Return graphs for generating. Shards would have to capture each bucket together, so they stay eager."""
+        state = _state_of(self._model, self._memory)
+        graphs = Graphs(lambda: (state(), self.kernels), work="tokens")
+        graphs.is_on = isinstance(self._memory, Resident)
+        return graphs
+
     def _use(self, names: Collection[Kernel], replays: bool) -> None:
         """Compute with these kernels, and forget the graphs of any others."""
         self.kernels = Kernels(self._model, names)

@@ -66,18 +66,23 @@ class Graphs:
         state: Function that returns what the functions read besides their arguments, such as the weights' addresses.
             It is part of each bucket.
         travel: None for resident weights.
+        work: What the functions compute, for a warning.
 
     Attributes:
         fault: Why it has turned itself off for good, or None.
         replays: Number of calls that a graph has answered.
     """
 
-    def __init__(self, state: Callable[[], Hashable] = tuple, travel: Travel | None = None) -> None:
+    def __init__(
+        self, state: Callable[[], Hashable] = tuple, travel: Travel | None = None, work: str = "passes"
+    ) -> None:
         self.is_on = False
         self.fault: str | None = None
         self.replays = 0
         self._state = state
         self._travel = travel
+        self._work = work
+        self._owner: object = None
         self._first_inputs: dict[Hashable, list[torch.Tensor]] = {}
         self._graphs: dict[Hashable, Graph] = {}
         self._rehearsed: Counter[Hashable] | None = None
@@ -141,13 +146,22 @@ class Graphs:
         """Free all graphs, make no more, and say why."""
         self.is_on = False
         self.fault = fault
+        self._forget()
+        gc.collect()
+        torch.cuda.empty_cache()
+        text = "%s run without CUDA graphs, which takes longer and gives the same result: %s"
+        logging.getLogger(__name__).warning(text, self._work, fault)
+
+    def keep_only(self, owner: object) -> None:
+        """Free all graphs, unless the last call had the same object. It stands for memory that they read."""
+        if owner is not self._owner:
+            self._forget()
+            self._owner = owner
+
+    def _forget(self) -> None:
         self._first_inputs.clear()
         self._graphs.clear()
         self._pool = None
-        gc.collect()
-        torch.cuda.empty_cache()
-        text = "passes run without CUDA graphs, which takes longer and gives the same result: %s"
-        logging.getLogger(__name__).warning(text, fault)
 
     def _pauses(self) -> bool:
         return self._travel is not None and self._travel.pauses()

@@ -15,13 +15,15 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from tests.support import imitated_cuda
 from tests.support.imitated_cuda.streams import faults, tally
 from tests.support.local_run import LocalRun
+from zoray.generation.cache import NO_SLOTS, Cache
+from zoray.generation.forward import Span, lay_out, logits_of
+from zoray.generation.sampler import Draws
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema.replica_keys import LoadCheckKeys
 from zoray.step.loading.check import Reference
 from zoray.step.loading.load import load_model, load_placed, make_replica
 from zoray.step.rollouts.groups import with_samples
-from zoray.step.rollouts.turn_cache import TurnCache
 
 NAME = "cuda"
 
@@ -64,17 +66,23 @@ def of_turns(config):
     """Return how far the sampler's logits are from the plain model's at each token of two turns, as a share of them."""
     device = torch.device(NAME, 0)
     plain = load_model(config)
-    rows = {0: [5, 6, 7, 8, 9], 1: [9, 8], 2: [5, 6, 7, 8, 9]}
-    cache = TurnCache(load_model(config).to(device), rows, 3, device)
+    model = load_model(config).to(device)
     errors = []
-    for _ in range(2):
-        cache.read_contexts(rows)
-        for _ in range(3):
-            rows = {row: [*ids, 10 + row + len(ids)] for row, ids in rows.items()}
-            logits = cache.read({row: ids[-1] for row, ids in rows.items()}).cpu().float()
-            alone = torch.stack([plain(torch.tensor([rows[row]])).logits[0, -1] for row in cache.rows]).float()
+    for is_fused in (True, False):
+        cache = Cache(model, device)
+        cache.is_fused = is_fused
+        rows = [[5, 6, 7, 8, 9], [9, 8], [5, 6, 7, 8, 9]]
+        slots = [cache.extended(NO_SLOTS, 32) for _ in rows]
+        unread = list(map(len, rows))
+        for number in range(8):
+            spans = [Span(ids[-count:], own[: len(ids)]) for ids, count, own in zip(rows, unread, slots, strict=True)]
+            logits = logits_of(model, cache, lay_out(cache, spans, Draws(), False)).cpu().float()
+            alone = torch.stack([plain(torch.tensor([ids])).logits[0, -1] for ids in rows]).float()
             errors.append(float((logits - alone).norm() / alone.norm()))
-        rows = {row: [*ids, *range(6, 7 + row)] for row, ids in rows.items()}
+            unread = [1, 2, 3] if number == 3 else [1, 1, 1]
+            rows = [
+                [*ids, *range(10 + len(ids), 10 + len(ids) + count)] for ids, count in zip(rows, unread, strict=True)
+            ]
     return errors
 
 

@@ -22,7 +22,7 @@ from zoray.data.chat.messages import prompt_chat
 from zoray.data.encoders import make_encoder
 from zoray.data.tokens import trained_mask
 from zoray.errors import ConfigError, DataError, ModelError
-from zoray.inference.generation import Sampling
+from zoray.generation.completion import Sampling
 from zoray.run_file.load import dump
 from zoray.schema import RunConfig
 from zoray.step.loading.task import load_task

@@ -10,10 +10,10 @@ from tests.support.chats import assistant, user
 from tests.support.episodes import CHAT_TOKENIZER
 from tests.support.paths import MODEL
 from zoray.data.encoders import make_encoder
+from zoray.generation.generator import Generator
 from zoray.inference.answered_rows import answered_rows
 from zoray.inference.engine import Engine
 from zoray.inference.forms import forms_of
-from zoray.model.weights.generator import Generator
 from zoray.schema import RunConfig
 from zoray.step.loading.task import load_task
 

@@ -27,7 +27,7 @@ from tests.support.reward_tasks import JUDGES, ROWS, TASK, rewards_of
 from tests.support.run_builder import build_run
 from tests.support.serving import address_of
 from zoray.errors import ConfigError
-from zoray.model.weights.generator import Completion
+from zoray.generation.completion import Completion
 from zoray.rewards import judge_server as _judge_server
 from zoray.rewards import llm_judge
 from zoray.step.engines.vllm_prober import VllmProber

@@ -114,9 +114,9 @@ def test_a_cache_that_does_not_fit_is_halved_and_gives_the_same_tokens(tmp_path,
     tokens = []
     widths = []
 
-    def completion(ids, *rest, complete=generator.completion):
-        tokens.append(ids)
-        return complete(ids, *rest)
+    def completion(generation, finish=generator._finish):
+        tokens.append(generation.tokens)
+        return finish(generation)
 
     def run_out(_, inputs, logits):
         if torch.is_grad_enabled():
@@ -126,7 +126,7 @@ def test_a_cache_that_does_not_fit_is_halved_and_gives_the_same_tokens(tmp_path,
             tokens.clear()
             raise torch.OutOfMemoryError("no more")
 
-    generator.completion = completion
+    generator._finish = completion
     worker.run_pass(0, 0)
     whole = sorted(tokens)
     with run.model.get_output_embeddings().register_forward_hook(run_out):

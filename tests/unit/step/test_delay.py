@@ -26,8 +26,8 @@ from tests.support.policy_gradient import start_with_episodes, start_with_reward
 from tests.support.preferences import configure_pairs
 from tests.support.run_builder import build_run, write_config
 from zoray.errors import ConfigError, LedgerError, NumericsError
+from zoray.generation.completion import Completion
 from zoray.model.replica import Replica
-from zoray.model.weights.generator import Completion
 from zoray.run.identity import check_header, identify
 from zoray.run.only_copy import stored_digests
 from zoray.run.snapshot import load_newest, write

@@ -14,7 +14,17 @@ import torch
 from tests.support.directions import commit_of
 from tests.support.local_run import LocalRun
 from tests.support.memory import batch_of
-from tests.support.replays import ADAMW, ALL_KERNELS, RUNS, about_graphs, has_the_eager_bits, in_both_ways, write
+from tests.support.replays import (
+    ADAMW,
+    ALL_KERNELS,
+    RUNS,
+    SAMPLING,
+    about_graphs,
+    has_the_eager_bits,
+    in_both_ways,
+    serve_both_ways,
+    write,
+)
 from tests.support.sharded import run_checks
 from tests.support.tiny_models import TinyModel
 from zoray.model.replica import Replica
@@ -125,6 +135,19 @@ def test_a_replayed_run_writes_the_eager_ledger(name: str, tmp_path: Path) -> No
     if name in RUNS:
         on_cpu = [commit.loss for commit in LocalRun(load(path)).steps()]
         assert [loss for _, loss in replayed["ledger"]][:3] == pytest.approx(on_cpu[:3], rel=0.02)
+
+
+@pytest.mark.parametrize("name", SAMPLING)
+def test_replayed_tokens_change_no_sample(name: str, tmp_path: Path) -> None:
+    result = in_both_ways(load(write(tmp_path / "run", SAMPLING[name] | {"max_steps": 6})), Counter())
+    assert has_the_eager_bits(result) and not result["replayed"]["warnings"]
+    assert any(token["is replayed"] for token in result["replayed"]["tokens"])
+
+
+def test_rows_that_join_get_the_same_completions_from_replays(tmp_path: Path) -> None:
+    result = serve_both_ways(load(write(tmp_path / "run", ADAMW)), Counter())
+    assert result["replayed"]["completions"] == result["eager"]["completions"]
+    assert any(token["is replayed"] for token in result["replayed"]["tokens"])
 
 
 @pytest.mark.parametrize("fault", ["moved-buffer", "waiting-model", "full-memory"])

@@ -10,7 +10,7 @@ from tests.support.commands import PYTHON
 from tests.support.families import FAMILIES
 from tests.support.local_run import LocalRun
 from tests.support.paths import ROOT
-from tests.support.replays import ADAMW, ALL_KERNELS, RUNS, SPSA, about_graphs, has_the_eager_bits, write
+from tests.support.replays import ADAMW, ALL_KERNELS, RUNS, SAMPLING, SPSA, about_graphs, has_the_eager_bits, write
 from zoray.run_file.load import load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes through Python
@@ -90,6 +90,35 @@ def test_a_replayed_pass_has_few_launches_and_one_wait(name, tmp_path):
     replayed = [own for own in result["replayed"]["passes"] if own["kernels"] < 100]
     assert len(replayed) > 3 and max(own["kernels"] for own in replayed) <= 30
     assert {own["waits"] for own in replayed} == {1}
+
+
+def assert_tokens_are_replays(result):
+    assert not result["faults"], result["faults"][0]
+    assert not any(token["is replayed"] for token in result["eager"]["tokens"])
+    tokens = result["replayed"]["tokens"]
+    replayed = [token for token in tokens if token["is replayed"] and token["kernels"] < 100]  # others are captures
+    assert len(replayed) > 0.6 * len(tokens)
+    assert sum(token["kernels"] for token in replayed) <= 5 * len(replayed)
+    assert sum(token["waits"] for token in replayed) <= len(replayed) / 4
+
+
+@pytest.mark.parametrize("name", SAMPLING)
+def test_a_token_is_one_replay_and_changes_no_sample(name, tmp_path):
+    (result,) = on_device([write(tmp_path / "run", SAMPLING[name], longest=3)])
+    assert_tokens_are_replays(result)
+    assert has_the_eager_bits(result) and not about_graphs(result)
+
+
+def test_rows_that_join_get_the_same_completions_from_replays(tmp_path):
+    (result,) = on_device([write(tmp_path / "run", ADAMW | {"run_name": "serving"})])
+    assert_tokens_are_replays(result)
+    assert result["replayed"]["completions"] == result["eager"]["completions"]
+
+
+def test_a_token_whose_replay_is_wrong_runs_eagerly(tmp_path):
+    keys = SAMPLING["policy gradient"] | {"run_name": "frozen-positions", "max_steps": 1}
+    (result,) = on_device([write(tmp_path / "run", keys, longest=3)])
+    assert has_the_eager_bits(result) and len(about_graphs(result)) == 1
 
 
 @pytest.mark.parametrize("fault", ["frozen-length", "moved-buffer"])

@@ -16,9 +16,9 @@ from zoray.data.base import Task, WeightedBatch
 from zoray.data.examples import Examples
 from zoray.data.source import Cells
 from zoray.errors import DataError
+from zoray.generation.generator import Generator
 from zoray.model.forward.batch import IGNORED, Batch
 from zoray.model.forward.objective import references
-from zoray.model.weights.generator import Generator
 from zoray.schema.tasks.reward import RewardTask
 from zoray.shards.process_group import processes_of
 

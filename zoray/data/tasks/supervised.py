@@ -16,9 +16,9 @@ from zoray.data.encoders.supervised import GenerationEncoder, encode_texts
 from zoray.data.examples import Examples
 from zoray.data.source import Row
 from zoray.data.tokens import Example, common_tokens, join
+from zoray.generation.generator import Generator
 from zoray.model.forward.batch import IGNORED, Batch, at_masks
 from zoray.model.forward.objective import Candidates, Objective, Text
-from zoray.model.weights.generator import Generator
 from zoray.schema.tasks.base import TaskSection
 from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 

@@ -238,8 +238,7 @@ class BackwardRunner:
     def inference(self) -> Iterator[Callable[[Batch], RowLosses]]:
         """Yield a function from a batch to its rows' losses, packed and fused as in training but without gradients.
 
-        The model also samples in this context. It has none of the `kernels`: eagerly, Liger's take longer to launch
-        than they save on a token.
+        The model also samples in this context.
         """
         with torch.no_grad(), self._running(None, checkpointing=False):
             yield lambda batch: self._way(batch, False, Kernels())(batch)

@@ -28,6 +28,11 @@ def padded_keys(keys: int) -> int:
     return _power_of_two(keys)
 
 
+def padded_rows(rows: int) -> int:
+    """Return the bucket of the rows that generate a token. Up to 128, their products only wait for the weights."""
+    return max(8, _power_of_two(rows)) if rows <= 128 else -(-rows // 64) * 64
+
+
 def padded_labels(labels: int, tokens: int) -> int:
     """Return the bucket of a batch's labels: a power of two if they are few, or else some quarters of its tokens."""
     quarter = -(-tokens // 32) * 8

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -192,19 +192,28 @@ class Candidates(Objective):
         return {"labels": _right(batch, _rows_of_candidates(batch)).int().argmax(1)}
 
 
-class Text(Objective):
-    """Text that the model generates after `prompt_ids`, compared with `references`.
+class Writer(Protocol):
+    """What generates a text for each row of a batch."""
 
-    Args:
-        generator: Function that runs the model, and returns a text for each row.
-    """
+    def __call__(self, model: nn.Module, batch: Batch) -> list[str]:
+        """Return the texts."""
+
+    def use_store(self, store: Sweeps) -> None:
+        """Take note of where the model's weights are."""
+
+
+class Text(Objective):
+    """Text that the model generates after `prompt_ids`, compared with `references`."""
 
     needs_logits = False
 
-    def __init__(self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None) -> None:
+    def __init__(self, generator: Writer, score: Score | None = None) -> None:
         super().__init__(score)
         self.generator = generator
         self.generates = score is not None
+
+    def use_store(self, store: Sweeps) -> None:
+        self.generator.use_store(store)
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Return the losses of the right answers; with a score, the texts' distance from its maximum."""

@@ -44,7 +44,7 @@ _ALIGNED = 8
 Nodes = npt.NDArray[np.int64]
 
 
-class _Branch(NamedTuple):
+class Branch(NamedTuple):
     """A row's nodes, and the number of those at its end that no earlier row has."""
 
     path: Nodes
@@ -59,7 +59,7 @@ class _Call(NamedTuple):
     mask: torch.Tensor | None
 
 
-class _Ends(NamedTuple):
+class Ends(NamedTuple):
     """Where the rows end, for one call of `varlen_attn`. All sizes are those of a bucket.
 
     Attributes:
@@ -85,13 +85,13 @@ class PackedRows(NamedTuple):
     tokens: torch.Tensor
     positions: torch.Tensor
     keys: torch.Tensor | None
-    parts: _Ends | list[_Call]
+    parts: Ends | list[_Call]
     copies: int = 1
 
     @property
     def is_fixed(self) -> bool:
         """Return whether all shapes and numbers are those of a bucket, as a CUDA graph needs."""
-        return isinstance(self.parts, _Ends)
+        return isinstance(self.parts, Ends)
 
     def inputs(self, attention: Attention | None = None) -> dict[str, Any]:
         """Return the model's inputs. Another `attention` must give the outputs of `attend`."""
@@ -100,7 +100,7 @@ class PackedRows(NamedTuple):
 
     def attend(self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None) -> torch.Tensor:
         """Let each node attend to itself and to its ancestors. The tensors may have up to `copies` of the tree."""
-        if isinstance(self.parts, _Ends):
+        if isinstance(self.parts, Ends):
             return self._in_one_call(self.parts, query, key, value, scale)
         if len(query) > 1:  # the copies count as further heads
             outputs = self.attend(query.flatten(0, 1)[None], key.flatten(0, 1)[None], value.flatten(0, 1)[None], scale)
@@ -113,7 +113,7 @@ class PackedRows(NamedTuple):
         return joined([attend(*of_call, scale, call.mask) for of_call, call in zip(inputs, calls, strict=True)])
 
     def _in_one_call(
-        self, ends: _Ends, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None
+        self, ends: Ends, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None
     ) -> torch.Tensor:
         count = (len(ends.of_queries) - 1) // self.copies * len(query) + 1
         queries = query.transpose(1, 2).flatten(0, 1)
@@ -159,10 +159,8 @@ class RowTree:
 
     def on(self, device: torch.device, copies: int = 1) -> PackedRows:
         """Return the record without any padding. Its attention takes a call for each row, or for a few short ones."""
-        groups = list(_groups(self._branches)) if self._shares else [[branch] for branch in self._branches]
-        keys = [np.unique(np.concatenate([branch.path for branch in group])) for group in groups]
-        calls = [_call(group, nodes, device) for group, nodes in zip(groups, keys, strict=True)]
-        tokens, positions, all_keys = _upload(device, np.array(self._tokens), self._positions(), np.concatenate(keys))
+        keys, calls = separate_calls(self._branches, device, joins=self._shares)
+        tokens, positions, all_keys = _upload(device, np.array(self._tokens), self._positions(), keys)
         return PackedRows(tokens, positions, all_keys if self._shares else None, calls, copies)
 
     def in_bucket(self, device: torch.device, copies: int = 1) -> PackedRows:
@@ -184,17 +182,17 @@ class RowTree:
         offsets = [np.cumsum([0, *(counts * copies)], dtype=np.int32) for counts in (queries, lengths)]
         tokens, positions, all_keys, of_queries, of_keys = _upload(device, *padded, keys, *offsets)
         most_queries = min(size, longest_bound(max(queries)))
-        ends = _Ends(of_queries, of_keys, most_queries, len(keys) if self._shares else most_queries)
+        ends = Ends(of_queries, of_keys, most_queries, len(keys) if self._shares else most_queries)
         return PackedRows(tokens, positions, all_keys if self._shares else None, ends, copies)
 
     def _positions(self) -> Nodes:
         return np.concatenate([np.arange(len(path) - own, len(path)) for path, own in self._branches])
 
-    def _append(self, tokens: Sequence[int]) -> _Branch:
+    def _append(self, tokens: Sequence[int]) -> Branch:
         self._tokens += tokens
-        return _Branch(np.arange(len(self._tokens) - len(tokens), len(self._tokens)), len(tokens))
+        return Branch(np.arange(len(self._tokens) - len(tokens), len(self._tokens)), len(tokens))
 
-    def _add_to_trie(self, tokens: Sequence[int]) -> _Branch:
+    def _add_to_trie(self, tokens: Sequence[int]) -> Branch:
         known = len(self._nodes)
         node = -1
         path = []
@@ -203,10 +201,18 @@ class RowTree:
             path.append(node)
         own = len(self._nodes) - known
         self._tokens += tokens[len(tokens) - own :]
-        return _Branch(np.array(path), own)
+        return Branch(np.array(path), own)
 
 
-def _call(branches: Sequence[_Branch], keys: Nodes, device: torch.device) -> _Call:
+def separate_calls(branches: Sequence[Branch], device: torch.device, joins: bool) -> tuple[Nodes, list[_Call]]:
+    """Return the keys and the calls of attention for some rows. With `joins`, a few short ones share a call."""
+    groups = list(_groups(branches)) if joins else [[branch] for branch in branches]
+    keys = [np.unique(np.concatenate([path for path, _ in group])) if group[1:] else group[0].path for group in groups]
+    calls = [_call(group, nodes, device) for group, nodes in zip(groups, keys, strict=True)]
+    return np.concatenate([np.empty(0, np.int64), *keys]), calls
+
+
+def _call(branches: Sequence[Branch], keys: Nodes, device: torch.device) -> _Call:
     if len(branches) == 1:
         return _Call(branches[0].own, len(keys), causal_mask(branches[0].own, len(keys), device))
     masks = []
@@ -217,9 +223,9 @@ def _call(branches: Sequence[_Branch], keys: Nodes, device: torch.device) -> _Ca
     return _Call(len(mask), len(keys), *_upload(device, mask))
 
 
-def _groups(branches: Sequence[_Branch]) -> Iterator[list[_Branch]]:
+def _groups(branches: Sequence[Branch]) -> Iterator[list[Branch]]:
     """Yield each long branch alone, and consecutive short ones together."""
-    short: list[_Branch] = []
+    short: list[Branch] = []
     for branch in branches:
         if short and (branch.own > _SHORT or sum(other.own for other in short) >= _QUERIES):
             yield short

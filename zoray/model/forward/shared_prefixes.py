@@ -32,13 +32,14 @@ def passes_share_prefixes(config: RunConfig) -> bool:
 def saved_tokens(rows: Sequence[Sequence[int]]) -> int:
     """Return how many tokens a tree of these rows does not compute again, or 0 if it would not pay."""
     ordered = sorted(map(list, rows))
-    shared = [0, *(_common_length(one, other) for one, other in pairwise(ordered))]
+    shared = [0, *(common_length(one, other) for one, other in pairwise(ordered))]
     separate = sum(_work(len(row), 0) for row in ordered)
     as_tree = sum(_work(len(row), count) for row, count in zip(ordered, shared, strict=False))
     return sum(shared) if as_tree <= _MOST_WORK * separate else 0
 
 
-def _common_length(one: Sequence[int], other: Sequence[int]) -> int:
+def common_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return the number of tokens of two rows' shared prefix."""
     return sum(takewhile(bool, map(operator.eq, one, other)))
 
 

@@ -7,9 +7,6 @@ With SPSA on all weights, T5 cannot run several directions in one batch, because
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, Any
-
 from zoray.errors import ModelError
 from zoray.model.weights.quiet import quiet
 from zoray.model.weights.source import find, read_config
@@ -17,9 +14,6 @@ from zoray.schema.conflicts import check_model_conflicts
 from zoray.schema.features import ENCODER_DECODER
 from zoray.schema.replica_keys import ModelKeys
 from zoray.schema.traits import Trait
-
-if TYPE_CHECKING:
-    import torch
 
 
 def is_seq2seq(config: ModelKeys) -> bool:
@@ -48,37 +42,3 @@ def is_seq2seq(config: ModelKeys) -> bool:
 def check_seq2seq(config: ModelKeys) -> None:
     """Raise ConfigError for what only works with a decoder-only model."""
     check_model_conflicts(config, ENCODER_DECODER)
-
-
-def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
-    """Return the new tokens of `model.generate` for left-padded prompts, with or without an encoder."""
-    from zoray.shards.base import is_partitioned  # `zoray preview` imports this module without torch
-    from zoray.shards.process_group import processes_of
-
-    processes = processes_of(model)
-
-    def take_heads_token(_: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
-        tokens = logits.argmax(1, keepdim=True)
-        tokens = tokens.new_tensor(processes.from_head(tokens.tolist()))
-        return logits.new_full(logits.shape, -math.inf).scatter_(1, tokens, 0.0)
-
-    if processes.runs_jointly:
-        settings = {**settings, "logits_processor": [*settings.get("logits_processor", ()), take_heads_token]}
-    if any(map(is_partitioned, model.parameters())):
-        # The processes of a sharded replica gather weights from each other, so each goes on until all have ended.
-        settings = {**settings, "synced_gpus": True}
-    if not model.config.is_encoder_decoder:
-        with processes.one_way():
-            completed: torch.Tensor = model.generate(input_ids=ids, attention_mask=mask, **settings)
-        return completed[:, ids.shape[1] :]
-    # An encoder counts positions from the first column, so the padding goes to the right, as in training.
-    order = (1 - mask).argsort(dim=1, stable=True)
-    # A target ends with EOS, so it needs no stop strings. T5 has no token for a line break, and would refuse that one.
-    settings = {name: value for name, value in settings.items() if name not in ("stop_strings", "tokenizer")}
-    # A checkpoint's generation defaults (BART: summaries of at least 56 tokens) would hide what the model has learned.
-    settings = {"min_length": 0, "no_repeat_ngram_size": 0, **settings}
-    with quiet():
-        decoded: torch.Tensor = model.generate(
-            input_ids=ids.gather(1, order), attention_mask=mask.gather(1, order), **settings
-        )
-    return decoded[:, 1:]

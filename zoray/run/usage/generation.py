@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray.data.prompting import base_generation
+from zoray.generation.settings import ALWAYS_OFF, FORCED_END, OFF_IN_SAMPLERS, OFF_WITH_ENCODER
 from zoray.ledger.header import Header
 from zoray.model.weights.seq2seq import is_seq2seq
 from zoray.model.weights.source import find, model_file, read_config
@@ -19,38 +20,26 @@ from zoray.system import presence
 
 _FILE = "generation_config.json"
 
-_ALWAYS_OFF = {"repetition_penalty": 1.0, "num_beams": 1}
-_OFF_WITH_ENCODER = {"min_length": 0, "no_repeat_ngram_size": 0}
-_OFF_IN_SAMPLERS = _OFF_WITH_ENCODER | {
-    "encoder_repetition_penalty": 1.0,
-    "encoder_no_repeat_ngram_size": 0,
-    "min_new_tokens": 0,
-    "guidance_scale": 1.0,
-    **dict.fromkeys(("bad_words_ids", "sequence_bias", "suppress_tokens", "begin_suppress_tokens")),
-    **dict.fromkeys(("forced_bos_token_id", "forced_eos_token_id", "exponential_decay_length_penalty")),
-}
-"""Settings with the values that turn them off: in any run, with an encoder-decoder, and if `generate` is not used."""
-
 _OF_BEAMS = ("num_return_sequences", "length_penalty", "early_stopping", "num_beam_groups", "diversity_penalty")
 """Settings that transformers refuses, or warns of, without beams."""
 
 
 def turned_off(config: RunConfig, header: Header) -> dict[str, Any]:
     """Return the arguments of `generate` that undo what the base model sets, and the run does not use."""
-    off = _ALWAYS_OFF | (_OFF_WITH_ENCODER if is_seq2seq(config.model_keys) else {})
+    off = ALWAYS_OFF | (OFF_WITH_ENCODER if is_seq2seq(config.model_keys) else {})
     return _of_base(config, off) | off_in_sampler(config, header)
 
 
 def off_in_sampler(config: RunConfig, header: Header) -> dict[str, Any]:
     """Return those that only a run on rewards needs, if it samples with vLLM or with Zoray's own decoder."""
     has_sampler = config.task.engine_name == "vllm" or (config.reward_names and header.get("packed"))
-    return _of_base(config, _OFF_IN_SAMPLERS) if has_sampler else {}
+    return _of_base(config, OFF_IN_SAMPLERS) if has_sampler else {}
 
 
 def has_own_settings(config: RunConfig, header: Header) -> bool:
     """Return whether the run has generated with settings that change a greedy completion."""
-    used = _of_base(config, _OFF_IN_SAMPLERS).keys() - turned_off(config, header).keys()
-    return bool(used - {"forced_eos_token_id"})
+    used = _of_base(config, OFF_IN_SAMPLERS).keys() - turned_off(config, header).keys()
+    return bool(used - {FORCED_END})
 
 
 def _of_base(config: RunConfig, off: Mapping[str, Any]) -> dict[str, Any]:

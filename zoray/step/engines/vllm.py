@@ -21,13 +21,14 @@ if TYPE_CHECKING:
     import psutil
     from torch import nn
 
+    from zoray.generation.completion import Completion
+    from zoray.generation.generator import Generator
+    from zoray.generation.turns import Context, Turns
     from zoray.model.forward.objective import Objective
     from zoray.model.replica import MakeProber
     from zoray.model.weights.checkpoint import Checkpoint
-    from zoray.model.weights.generator import Completion, Generator
     from zoray.spsa.directions import Directions
     from zoray.step.engines.vllm_prober import VllmProber
-    from zoray.step.rollouts.episodes import Context, Turns
 
 
 class _WithServer(Engine):

@@ -16,6 +16,8 @@ import torch
 from torch import nn
 
 from zoray.errors import ModelError, reason
+from zoray.generation.completion import Completion
+from zoray.generation.turns import Context
 from zoray.model.forward.batch import Batch, count_rows, join_batches, split_batch
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.modules import linear_shape, zeroed
@@ -23,7 +25,6 @@ from zoray.model.forward.prober import mean_losses
 from zoray.model.forward.slots import Point, Slots
 from zoray.model.weights.adapter_source import only_whole_weights
 from zoray.model.weights.checkpoint import align, load_checkpoint, meta_model
-from zoray.model.weights.generator import Completion
 from zoray.model.weights.quiet import quiet
 from zoray.model.weights.source import digest_of_weights
 from zoray.schema.replica_keys import EngineKeys
@@ -32,7 +33,7 @@ from zoray.spsa.directions import Directions
 from zoray.spsa.methods.probes import MeanLoss
 from zoray.step.engines.dequantizing import can_dequantize, load_quantized
 from zoray.step.engines.vllm_server import VllmServer
-from zoray.step.rollouts.episodes import Context, Episode, OnEnd
+from zoray.step.rollouts.episodes import Episode, OnEnd
 from zoray.step.trainables.adapter_files import save_adapter
 
 

@@ -31,7 +31,8 @@ from zoray.system import pulse
 from zoray.system.deleting import Proof, remove_tree
 
 if TYPE_CHECKING:
-    from zoray.model.weights.generator import Completion, Generator
+    from zoray.generation.completion import Completion
+    from zoray.generation.generator import Generator
 
 
 _START_SECONDS = 900.0

@@ -98,8 +98,8 @@ class Backprop(Estimator[Samples, Gradient]):
         return prepared
 
     def _tried_runner(self, replica: Replica, batch: Batch, header: Prepared) -> BackwardRunner:
+        from zoray.generation.self_check import follows_trees
         from zoray.model.forward.self_check.findings import Findings
-        from zoray.step.rollouts.row_cache import follows_trees
 
         expect_forwards(_TRIAL_FORWARDS if replica.memory.takes_turns is False else _TRIAL_FORWARDS_WITH_STORE)
         runner = self.set_up(replica.backward_runner(batch))

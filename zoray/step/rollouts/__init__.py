@@ -1,7 +1,7 @@
 """Stage 2, the samples: what a pass learns from, if that is more than its examples.
 
 `source` has the interface, and the reference model's scores. In a reward task, the `player` samples `episodes`, with
-the KV caches `row_cache` and `turn_cache`. Tools reply between turns in `tool_loop`. Then `scoring` asks each `scorer`:
+`zoray.generation`. Tools reply between turns in `tool_loop`. Then `scoring` asks each `scorer`:
 a `reward_function`, a `reward_model`, a `judge` or a `teacher`. A policy gradient uses all this in `groups`, and SPSA
 in `rewards`.
 

@@ -24,8 +24,8 @@ from zoray.data.encoders.base import Encoder
 from zoray.data.prompting import own_template
 from zoray.data.tokens import clipped, prompt_ids, token_ids
 from zoray.errors import ConfigError
+from zoray.generation.completion import Completion
 from zoray.model.forward.batch import Batch
-from zoray.model.weights.generator import Completion
 from zoray.schema.tasks.reward import RewardTask
 from zoray.step.rollouts.reading import TurnReader
 

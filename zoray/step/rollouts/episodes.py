@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from zoray.data.chat.thoughts import Parts
 from zoray.data.chat.turns import REASONING_KEYS
 from zoray.data.tasks.reward import Prompt, prompt_tokens, prompts_and_cells
+from zoray.generation.completion import Completion
+from zoray.generation.turns import Context
 from zoray.model.forward.batch import IGNORED, Batch
-from zoray.model.weights.generator import Completion
 from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.statistics import EpisodeSums
 
@@ -116,19 +117,6 @@ def _parted(message: dict[str, Any], parts: Parts | None) -> dict[str, Any]:
     content = message["content"].rpartition("</think>")[2].lstrip() if "tool_calls" in message else parts.answer
     return kept | thought | {"content": content}
 
-
-class Context(NamedTuple):
-    """All tokens before a turn, and the seed with which it is sampled."""
-
-    tokens: list[int]
-    seed: int
-
-
-Turns = Callable[[Mapping[int, Context]], Iterable[Mapping[int, Completion]]]
-"""Generates a turn for some rows of a batch. A row's context continues the context and the turn that it had last.
-
-It yields the turns as they end. It may also yield none, which lets the episodes that have ended theirs go on.
-"""
 
 OnEnd = Callable[[Sequence[Episode], int], None]
 """Gets the episodes of a batch, and the row of one that is now whole or lost."""

@@ -10,7 +10,7 @@ from zoray.data.chat.thoughts import Parts, Thoughts
 from zoray.data.chat.turns import Message
 from zoray.data.prompting import own_template
 from zoray.data.tasks.reward import Prompt, Reward
-from zoray.model.weights.generator import Completion
+from zoray.generation.completion import Completion
 
 _TAIL = 16
 """Number of a prompt's last tokens that show whether it ends with the tag of a thought."""

@@ -10,13 +10,14 @@ from dataclasses import replace
 import torch
 from torch import nn
 
+from zoray.generation.completion import Completion
+from zoray.generation.generator import Generator
 from zoray.ledger.evaluation import CompletionReport
 from zoray.model.forward.batch import Batch, batch_device
 from zoray.model.forward.loss import RowLosses
 from zoray.model.forward.modules import zeroed
 from zoray.model.forward.objective import Losses, Objective
 from zoray.model.forward.scaled import scaled_forwards
-from zoray.model.weights.generator import Completion, Generator
 from zoray.shards.sweeps import Sweeps
 from zoray.step.rollouts.episodes import Episode, EpisodeBatch
 from zoray.step.rollouts.player import Player
@@ -68,6 +69,7 @@ class Rewarded(Objective):
 
     def use_store(self, store: Sweeps) -> None:
         self.scoring.processes = store
+        self.generator.use_store(store)
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Play episodes at the perturbed weights, and return `losses_of` them."""

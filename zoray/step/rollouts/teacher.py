@@ -16,6 +16,7 @@ import torch
 
 from zoray.data.tasks.reward import Reward
 from zoray.errors import ModelError
+from zoray.generation.self_check import follows_trees
 from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.packing import PackedLoss
 from zoray.model.forward.self_check.loss import find_loss
@@ -29,7 +30,6 @@ from zoray.schema.replica_keys import ModelKeys
 from zoray.shards.arrival import loading_to_device
 from zoray.step.rollouts.episodes import Episode
 from zoray.step.rollouts.groups import backward_tokens, trained_rows
-from zoray.step.rollouts.row_cache import follows_trees
 from zoray.step.rollouts.scorer import Group, Scorer
 from zoray.system.devices import best_dtype
 from zoray.user_code.rewards import Result

@@ -21,10 +21,11 @@ from zoray.data import DataConfig
 from zoray.data.chat.turns import Message
 from zoray.data.tasks.reward import Prompt, Reward
 from zoray.errors import ConfigError, DataError
+from zoray.generation.completion import Completion
+from zoray.generation.turns import Context
 from zoray.model.forward.batch import Batch
-from zoray.model.weights.generator import Completion
 from zoray.step.rollouts.dialogue import Dialogues
-from zoray.step.rollouts.episodes import Context, Episode, EpisodeBatch, OnEnd
+from zoray.step.rollouts.episodes import Episode, EpisodeBatch, OnEnd
 from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.resets import Resets
 from zoray.user_code.host import Outcome, Request

@@ -18,7 +18,7 @@ from tests.support.paths import MODEL
 from tests.support.ray_nodes import until
 from tests.support.run_builder import build_run
 from tests.support.serving import address_of
-from zoray.inference.generation import Detokenizer
+from zoray.generation.text import Detokenizer
 
 # The client calls /v1/completions deprecated.
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")

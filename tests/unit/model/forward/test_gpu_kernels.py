@@ -1,47 +1,11 @@
-"""What sampling and packed attention ask of a device that is no CPU. The meta device stands in for a GPU."""
+"""What packed attention asks of a device that is no CPU. The meta device stands in for a GPU."""
 
-import math
-
-import numpy as np
 import pytest
 import torch
 from torch.nn.attention.bias import CausalBias
 from torch.nn.functional import scaled_dot_product_attention
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from zoray.model.forward.packed_rows import RowTree
-from zoray.model.weights.generator import _search_floats, _search_integers, draw_tokens
-
-
-def test_a_gpu_samples_with_sums_of_integers():
-    summed = []
-
-    class Sums(TorchDispatchMode):
-        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-            if "cumsum" in function.__name__:
-                summed.append(args[0].dtype)
-            return function(*args, **(kwargs or {}))
-
-    with Sums():
-        draw_tokens(torch.zeros(2, 50, device="meta"), 1.0, [1, 2], 0)
-        draw_tokens(torch.zeros(2, 50), 1.0, [1, 2], 0)
-    assert summed == [torch.int64, torch.float32]
-
-
-def test_sums_of_integers_find_the_token_that_exact_arithmetic_finds():
-    rng = np.random.default_rng(0)
-    probabilities = torch.from_numpy(rng.normal(0, 3, (2, 20_000))).float().softmax(1)
-    rows = [0, 1] * 100
-    uniform = rng.random(len(rows)).tolist()
-    sums = probabilities.double().numpy().cumsum(1)
-    exact = torch.tensor([sums[row].searchsorted(u * sums[row, -1]) for row, u in zip(rows, uniform, strict=True)])
-    assert torch.equal(_search_integers(probabilities[rows], uniform), exact)
-    assert (_search_floats(probabilities[rows], uniform) == exact).float().mean() > 0.97
-
-
-def test_sums_of_integers_find_no_impossible_token():
-    probabilities = torch.tensor([[0.0, 0.5, 0.0, 0.5, 0.0], [math.nan] * 5])
-    assert _search_integers(probabilities[[0, 0, 0, 1]], [0.0, 0.5, 1 - 2**-53, 0.3]).tolist() == [1, 3, 3, 5]
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from tests.support.configs import with_traits
 from tests.support.families import TOKEN_IDS, check_exports, exported, make_family
 from tests.support.run_builder import build_run, write_config
 from zoray.errors import ConfigError, ModelError
+from zoray.generation.padded import Padded
 from zoray.model.weights.checkpoint import read_checkpoint
-from zoray.model.weights.seq2seq import generate
 from zoray.run_file.load import load
 from zoray.schema.traits import Trait
 from zoray.spsa.directions import trainable_parameters
@@ -156,5 +156,6 @@ def test_generating_does_not_change_later_passes(family: str, tmp_path: Path) ->
     batch = {"input_ids": TOKEN_IDS, "attention_mask": (TOKEN_IDS < 30).long(), "labels": TOKEN_IDS}
     before = run.replica.evaluate(batch).sums
     for rows in ([0, 1, 1], [0]):
-        generate(run.model, TOKEN_IDS[rows], (TOKEN_IDS[rows] > 8).long(), max_new_tokens=2, use_cache=True)
+        prompts = [ids[ids > 8].tolist() for ids in TOKEN_IDS[rows]]
+        Padded(run.model, torch.device("cpu"), 0, {}, None).call(prompts, max_new_tokens=2)
         assert torch.equal(run.replica.evaluate(batch).sums, before)

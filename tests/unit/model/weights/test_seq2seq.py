@@ -19,8 +19,8 @@ from tests.support.run_builder import build_run
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray.data.tokens import encode_pairs
 from zoray.errors import ConfigError
+from zoray.generation.generator import Generator
 from zoray.model.replica import Replica
-from zoray.model.weights.seq2seq import generate
 from zoray.model.weights.source import load_tokenizer
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model
@@ -60,11 +60,11 @@ def test_losses_and_texts_are_those_of_transformers(models: dict[str, Path], tas
         ]
     assert (losses.sums / losses.counts).tolist() == pytest.approx(alone, abs=1e-4)
     batch = data.eval_batch(0)
-    together = generate(model, batch["prompt_ids"], batch["prompt_mask"], max_new_tokens=4)
+    together = [turn.tokens for turn in Generator(tokenizer, tokenizer.pad_token_id, 4, []).complete(model, batch, 0)]
     assert not batch["prompt_mask"].all()
     for ids, mask, tokens in zip(batch["prompt_ids"], batch["prompt_mask"], together, strict=True):
-        expected = plain.generate(ids[mask == 1][None], max_new_tokens=4)[0, 1:]
-        assert torch.equal(tokens[: len(expected)], expected)
+        expected = plain.generate(ids[mask == 1][None], max_new_tokens=4, forced_eos_token_id=None)[0, 1:]
+        assert tokens == expected.tolist()
 
 
 def test_a_long_text_keeps_its_end_token(models: dict[str, Path]) -> None:

@@ -32,7 +32,7 @@ from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from tests.support.sandbox import allow_code
 from zoray import rewards
 from zoray.errors import ConfigError, DataError, ModelError, RunError
-from zoray.model.weights.generator import Completion
+from zoray.generation.completion import Completion
 from zoray.schema import RunConfig
 from zoray.step.engines.vllm_prober import VllmProber
 from zoray.step.engines.vllm_server import VllmServer

@@ -22,7 +22,7 @@ from tests.support.local_run import LocalRun
 from tests.support.run_builder import build_run, write_config
 from tests.support.tiny_models import SENTENCES, make_model
 from zoray.errors import DataError, RunError
-from zoray.model.weights.generator import Completion
+from zoray.generation.completion import Completion
 from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import load
 from zoray.schema import RunConfig

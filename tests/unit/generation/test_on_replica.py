@@ -1,21 +1,22 @@
-"""Sampling gives each row the probabilities that it has alone, and a token's work is in proportion to its rows."""
+"""Sampling gives each row the probabilities that it has alone, in any kind of memory."""
+
+from functools import partial
 
 import pytest
 import torch
-from torch.utils.flop_counter import FlopCounterMode
 
 from tests.support.local_run import LocalRun
 from tests.support.run_builder import write_config
 from zoray.data.tasks.reward import prompt_tokens
+from zoray.generation.generator import Generator
+from zoray.generation.self_check import follows_trees
+from zoray.generation.turns import Context
 from zoray.run_file.load import load
 from zoray.shards.streamed import Streamed
 from zoray.step.loading.load import load_model, make_replica
 from zoray.step.recipe import make_recipe
 from zoray.step.rollouts.groups import with_samples
-from zoray.step.rollouts.row_cache import RowCache, follows_trees
 from zoray.step.step import Worker
-
-CPU = torch.device("cpu")
 
 
 def trained(folder, model="llama", **keys):
@@ -35,32 +36,28 @@ def run(tmp_path_factory):
 
 @pytest.mark.slow
 @torch.no_grad()
-def test_rows_keep_their_own_tokens_while_others_end_and_the_cache_grows(run):
-    rows = [[5, 6, 7], [5, 6], [5, 6, 7], [9, 8, 7, 6, 5], [5, 6], [5, 6, 7]]
-    lengths = [3, 20, 3, 9, 18, 12]
-    cache = RowCache(run.model, rows, 20, CPU)
-    logits = cache.read_prompts()
-    for position in range(20):
-        alone = [run.model(torch.tensor([rows[row]])).logits[0, -1] for row in cache.rows]
-        torch.testing.assert_close(logits, torch.stack(alone), atol=1e-5, rtol=1e-4)
-        tokens = {row: 4 + (7 * row + position) % 20 for row in cache.rows if position < lengths[row]}
-        rows = [[*ids, tokens[row]] if row in tokens else ids for row, ids in enumerate(rows)]
-        logits = cache.read(tokens)
-        assert sorted(cache.rows) == sorted(tokens) and len(logits) == len(tokens)
-
-
-@pytest.mark.slow
-@torch.no_grad()
-def test_the_work_of_a_token_is_in_proportion_to_its_rows(run):
-    def operations(prompts):
-        cache = RowCache(run.model, [[4 + row // 4] * 6 for row in range(4 * prompts)], 8, CPU)
-        cache.read_prompts()
-        with FlopCounterMode(display=False) as counter:
-            for _ in range(3):
-                cache.read({row: 4 + row % 4 for row in cache.rows})
-        return counter.get_total_flops()
-
-    assert operations(8) == 8 * operations(1)
+@pytest.mark.parametrize("has_lanes", [False, True])
+def test_each_token_of_several_turns_is_read_once_and_has_its_own_probability(run, has_lanes):
+    generator = Generator(run.task.generator.tokenizer, 0, 5, [])
+    batch = {"prompt_ids": torch.arange(5, 21).view(4, 4), "prompt_mask": torch.ones(4, 4)}
+    rows = {0: [5, 6, 7, 8, 9], 1: [9, 8], 2: [5, 6, 7, 8, 9], 3: [5, 6, 4]}
+    way = partial(generator.on_model, run.model) if has_lanes else partial(generator.on_replica, run.replica)
+    ended = []
+    read = []
+    embeddings = run.model.get_input_embeddings()
+    with way(batch, 1.0, 32) as turns, embeddings.register_forward_pre_hook(lambda _, x: read.append(x[0].shape)):
+        for turn in range(3):
+            read.clear()
+            for some in turns({row: Context(ids, 10 * turn + row) for row, ids in rows.items()}):
+                ended += [(rows[row], completion) for row, completion in some.items()]
+                rows |= {row: rows[row] + completion.tokens + [7] * row for row, completion in some.items()}
+            # The longest reply and the token before it; or all replies, or the prompts without their shared prefixes.
+            assert read[0] == ((4, [5, 4, 3][turn]) if has_lanes else (1, [9, 10, 6][turn]))
+            rows.pop(3 if turn == 1 else None, None)
+    for prompt, completion in ended:
+        logits = run.model(torch.tensor([prompt + completion.tokens])).logits[0, len(prompt) - 1 : -1]
+        plain = logits.log_softmax(1)[range(len(logits)), completion.tokens]
+        assert completion.logprobs == pytest.approx(plain.tolist(), abs=1e-4)
 
 
 @pytest.mark.slow
