@@ -18,10 +18,15 @@ _SPARE_BYTES = 512 << 20
 """Room for activations, and for the machine's other processes."""
 
 
-def needed_bytes(config: RunConfig) -> int:
-    """Return the host memory of a process that loads the run's whole model."""
+def weight_bytes(config: RunConfig) -> int:
+    """Return the size of the run's whole model."""
     shapes = quick_shapes(config.model_keys)
-    return int(sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values())) + _SPARE_BYTES
+    return int(sum(parameter_bytes(config.model_keys, shapes, BYTES_PER_NUMBER[config.dtype]).values()))
+
+
+def needed_bytes(config: RunConfig) -> int:
+    """Return the host memory of a process that loads the run's whole model to the CPU."""
+    return weight_bytes(config) + _SPARE_BYTES
 
 
 def require_room(folder: RunFolder, config: RunConfig) -> None:

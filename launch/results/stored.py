@@ -11,8 +11,8 @@ import torch
 
 from actors.replica.redaction import redacted_unless_terminal
 from launch.policy import policy_of
-from launch.results.host_memory import require_room
-from launch.terminal.console import plain_console
+from launch.results.host_memory import require_room, weight_bytes
+from launch.terminal.console import plain_console, size
 from launch.watching.log import open_ledger
 from zoray.data.base import Task
 from zoray.data.parts.with_run import RunTokens
@@ -43,8 +43,12 @@ from zoray.step.loading.adapter import adapter_replica
 from zoray.step.loading.drawn_adapters import as_drawn
 from zoray.step.loading.load import load_model, make_replica
 from zoray.step.loading.task import load_task
+from zoray.system.devices import free_bytes
 from zoray.system.files import exists
 from zoray.system.progress import printing_progress
+
+_SPARE_ON_GPU = 2 << 30
+"""Bytes of a GPU that the weights must leave for activations and the KV cache."""
 
 
 def open_run(
@@ -135,14 +139,16 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     _prepare_loading(config, ledger)
     if not _check_adapter(config, ledger):
         _warn(RESPELLED_ADAPTER)
-    if not (GO_TO_FILES.get() or _fast_disk(config)):
+    goes_to_files = bool(GO_TO_FILES.get() or _fast_disk(config))
+    is_on_gpu = config.device == "cuda" and not _obstacle_to_gpu(config)
+    if not (goes_to_files or is_on_gpu):
         require_room(folder, config)
 
     def load() -> Replica:
         with on_disk(config):
-            model = load_model(config, **labels_of(ledger))
-        if _fits_on_gpu(config, model):
-            model.to(config.device)
+            model = load_model(config, **labels_of(ledger), to_gpu=is_on_gpu and not goes_to_files)
+        if is_on_gpu:
+            torch.nn.Module.to(model, "cuda")  # transformers' own `to` refuses some quantized models
         return make_replica(config, model, folder.read_trainable_file(ledger))
 
     if Trait.LIBRARY_INITIALIZATION in config.traits and config.trainable_name == "lora":
@@ -191,12 +197,13 @@ def _fast_disk(config: RunConfig) -> str | None:
     return path if path and Path(path).expanduser().is_dir() else None
 
 
-def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
-    """Return whether a replica has its weights on a GPU, where replay is much faster, and this machine has room."""
-    if config.device == "cpu" or not config.memory.rules.is_whole or not torch.cuda.is_available():
-        return False
-    needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
-    return torch.cuda.mem_get_info()[0] > 2**31 + needed
+def _obstacle_to_gpu(config: RunConfig) -> str | None:
+    """Return why the whole model cannot be on a GPU of this machine, or None."""
+    if not _has_gpu():
+        return "this machine has no GPU"
+    needed = weight_bytes(config) + _SPARE_ON_GPU
+    free = free_bytes(torch.device("cuda"))
+    return f"it needs {size(needed)} on a GPU, and {size(free)} are free" if needed > free else None
 
 
 def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") -> Task:
@@ -260,6 +267,8 @@ def require_step(ledger: Ledger, step: int | None) -> None:
 def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
     """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot."""
     require_step(ledger, step)
+    if config.device == "cuda" and (obstacle := _obstacle_to_gpu(config)):
+        _warn(f"the model runs on the CPU, which is far slower than the run's GPUs: {obstacle}")
     replica = base_replica(folder, config, ledger)
     advance(replica, folder, config, ledger, step)
     return replica

@@ -10,6 +10,8 @@ from actors.cluster.machines import ACCELERATOR_SHARE, describe_needs, find_mach
 from actors.metrics.device_count import ACCELERATOR
 from launch.results.host_memory import needed_bytes
 from zoray.schema import RunConfig
+from zoray.step.loading.memory_plan import host_bytes_beside_gpu
+from zoray.step.loading.shapes import quick_shapes
 
 
 class Room(NamedTuple):
@@ -50,15 +52,19 @@ def find_room(config: RunConfig, has_data: bool) -> Room:
     needs_gpus = has_data and config.engine_rule.has_server and config.gpus_per_replica > 0
     if needs_gpus:
         choices = [on_cpus | {"GPU": config.gpus_per_replica} | of_type]
-    elif config.device == "cuda" and config.memory.rules.is_whole:  # otherwise a restored model stays on the host
-        choices = [on_cpus | {"GPU": min(1.0, config.gpus_per_replica)} | of_type, on_cpus]
+    elif config.device == "cuda":
+        with_gpu = on_cpus | {"GPU": min(1.0, config.gpus_per_replica)} | of_type
+        beside = host_bytes_beside_gpu(config, quick_shapes(config.model_keys))
+        on_gpu = with_gpu | {"memory": min(on_cpus["memory"], float(beside))}
+        # A sharded or streamed model may be too large for one GPU, and then needs the host.
+        choices = [on_gpu, on_cpus] if config.memory.rules.is_whole else [with_gpu, on_cpus, on_gpu]
     else:
         choices = [on_cpus]
     head = head_node()
     for needs in choices:
         rooms = {machine.node: machine.room for machine in find_machines(needs) if not machine.draining}
         on_head = rooms.pop(head, 0)
-        why = "" if needs is choices[0] else ", because no GPU is free"
+        why = "" if needs is choices[0] or "GPU" in needs else ", because no GPU is free"
         if processes := sum(rooms.values()):
             return Room(processes, needs, head, f"the workers have room for {_described(processes, needs)}{why}")
         if on_head:

@@ -41,11 +41,12 @@ class _Products(NamedTuple):
         """Return the keys or values, (pages * heads, PAGE, features). Scores need float32: Qwen2's exceed 1000."""
         return (kept[: self.count] if self.pages is None else kept.index_select(0, self.pages)).flatten(0, 1).float()
 
-    def times(self, left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-        """Multiply the seats' part of a tensor (all seats * heads, queries, n) by a matrix for each page and head."""
+    def multiply(self, left: torch.Tensor, right: torch.Tensor, out: torch.Tensor) -> None:
+        """Multiply its seats in a tensor (all seats * heads, queries, n) by a matrix for each page and head."""
         heads = len(right) // self.count
-        own = left[self.first * heads : (self.first + self.count * self.seats) * heads]
-        return torch.bmm(own.view(len(right), -1, left.shape[2]), right).view(len(own), left.shape[1], -1)
+        own = slice(self.first * heads, (self.first + self.count * self.seats) * heads)
+        factor, product = (tensor[own].view(len(right), -1, tensor.shape[2]) for tensor in (left, out))
+        torch.bmm(factor, right, out=product)
 
 
 class _Routes(NamedTuple):
@@ -97,13 +98,16 @@ class PagedAttention:
         to_seats, is_hidden, to_rows, padding = self._routes[heads, group]
         queries = query.transpose(1, 2).reshape(-1, group, features).float() * (scale or features**-0.5)
         queries = queries.index_select(0, to_seats)
-        scores = _joined([part.times(queries, part.of(keys).mT) for part in self._products])
-        logs = scores.masked_fill_(is_hidden, -math.inf).log_softmax(2)
-        log_sums = scores[:, :, 0] - logs[:, :, 0]
-        weights = logs.exp_()
-        outputs = _joined([part.times(weights, part.of(values)) for part in self._products]).flatten(0, 1)
+        scores = queries.new_empty(len(queries), group, PAGE)
+        for part in self._products:
+            part.multiply(queries, part.of(keys).mT, scores)
+        weights = scores.masked_fill_(is_hidden, -math.inf).softmax(2)
+        log_sums = scores.amax(2) - weights.amax(2).log_()  # `logsumexp` is slow on hidden scores
+        outputs = queries.new_empty(len(queries), group, values.shape[3])
+        for part in self._products:
+            part.multiply(weights, part.of(values), outputs)
         shares = log_sums.take(to_rows).add_(padding).softmax(1)
-        joined = functional.embedding_bag(to_rows, outputs, mode="sum", per_sample_weights=shares)
+        joined = functional.embedding_bag(to_rows, outputs.flatten(0, 1), mode="sum", per_sample_weights=shares)
         return joined.view(1, rows, query_heads, -1).to(query.dtype)
 
     def _seat_alone(self, reads: Slots, pages: Slots) -> None:
@@ -148,7 +152,3 @@ class PagedAttention:
 def _hidden_slots() -> np.ndarray[tuple[int, int], np.dtype[np.bool]]:
     """Return, for each number of slots that a row has in a page, which ones it has not."""
     return ~np.tri(PAGE + 1, PAGE, -1, bool)
-
-
-def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
-    return parts[0] if len(parts) == 1 else torch.cat(parts)

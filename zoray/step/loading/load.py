@@ -55,7 +55,11 @@ def choose_dtype(config: RunConfig) -> Dtype:
 
 
 def load_model(
-    config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
+    config: RunConfig,
+    *,
+    num_labels: int | None = None,
+    id2label: Mapping[int, str] | None = None,
+    to_gpu: bool = False,
 ) -> nn.Module:
     """Load the model for the configuration's task, on the CPU, in evaluation mode, with `trainable` applied.
 
@@ -63,11 +67,15 @@ def load_model(
 
     Args:
         num_labels, id2label: Number of a classification's classes, and their names if they have any.
+        to_gpu: Whether to load it to the GPU instead, whole. The host then holds one tensor at a time.
 
     Raises:
         ModelError: The model is missing, damaged, or not of the kind the task needs.
         ConfigError: `trainable` matches nothing.
     """
+    if to_gpu:
+        resident = {"memory": type(config.memory)(), "gpus_per_replica": min(1.0, config.gpus_per_replica)}
+        return load_placed(config.model_copy(update=resident), num_labels=num_labels, id2label=id2label)[0]
     config = without_store(_with_own_dtype(config))
     return _load(config, {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
 

@@ -100,6 +100,11 @@ def host_bytes(config: RunConfig) -> int:
     return config.memory.shards * sum(needs(config, shapes_of(config.model_keys)).host.values())
 
 
+def host_bytes_beside_gpu(config: RunConfig, shapes: Shapes) -> int:
+    """Return the host memory of a process that loads the whole model straight onto a GPU."""
+    return sum(_libraries(config).values()) + _loading_bytes(shapes, BYTES_PER_NUMBER[config.dtype])
+
+
 def needs(config: RunConfig, shapes: Shapes) -> Needs:
     """Return what each process of a replica needs. `dtype: auto` counts as bfloat16."""
     need = Needs(host=_libraries(config))
