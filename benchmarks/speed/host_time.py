@@ -154,8 +154,6 @@ def estimates(times: dict[str, list[HostTime]], kernels: dict[str, int]) -> Iter
             add(f"calibrated-{rows}", "calibrated", shape, own, plain, SPSA_GAP / 4)
             both = 2 * gpu_seconds(shape, gpu, 8 * length, 8 * labels, shape.layers)
             add(f"adamw-{rows}", "adamw", shape, both, both, shape.adamw_gap / 2)
-        token = gpu_seconds(shape, gpu, 32, 32, shape.layers)
-        add("sampler", "sampler", shape, token, token, 0.0)
     for key, values in table.items():
         for index, (gpu, size) in enumerate(product(GPUS, SHAPES)):
             yield Figure(f"{key}-{gpu}-{size}", busy=values["busy"][index], speed=values["speed"][index])
@@ -176,7 +174,7 @@ def main() -> None:
             **paired(totals[name], totals[peer]),
             kernels=counts[name]["kernels"],
             waits=counts[name]["waits"],
-            replayed=counts[name].get("replayed", 0),  # the sampler has no graphs
+            replayed=counts[name]["replayed"],
             peer_kernels=counts[peer]["kernels"],
             peer_waits=counts[peer]["waits"],
             load=fmean(loads),

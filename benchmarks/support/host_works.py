@@ -29,6 +29,7 @@ import yaml
 
 from benchmarks.support.common import ROOT
 from tests.support.local_run import LocalRun
+from zoray.generation.packed import PackedDecoder
 from zoray.model import gpu_path
 from zoray.model.backward import fused, headroom
 from zoray.model.forward import labels
@@ -171,7 +172,7 @@ def readings(work: Work, read: Callable[[], Any]) -> list[Any]:
     return values[2:]
 
 
-def count(folder: Path) -> dict[str, dict[str, int]]:
+def count(folder: Path) -> dict[str, dict[str, float]]:
     """Return the kernels and synchronizations of each work with `LAYERS` layers, in bfloat16."""
     from tests.support import imitated_cuda
     from tests.support.imitated_cuda.streams import tally
@@ -186,12 +187,13 @@ def count(folder: Path) -> dict[str, dict[str, int]]:
         works["adamw"].run()  # the first call also uploads the tables of the rounding
         pairs = {name: readings(work, tally.copy)[:2] for name, work in works.items()}
         counts.append({name: after - before for name, (before, after) in pairs.items()})
-    replayed = {name: _replayed_launches(inputs, name, tally) for name in PEERS if name != "sampler"}
+    replayed: dict[str, float] = {name: _replayed_launches(inputs, name, tally) for name in PEERS if name != "sampler"}
+    replayed["sampler"] = _token_launches(inputs, tally)
     if imitated_cuda.streams.faults:
         raise RuntimeError(f"A GPU would not run this: {imitated_cuda.streams.faults}")
     few, more = counts
     further = (LAYERS - _COUNTED_LAYERS[0]) / (_COUNTED_LAYERS[1] - _COUNTED_LAYERS[0])
-    counted = {
+    counted: dict[str, dict[str, float]] = {
         name: {what: round(tally[what] + further * (more[name][what] - tally[what])) for what in ("kernels", "waits")}
         for name, tally in few.items()
     }
@@ -207,6 +209,22 @@ def _replayed_launches(folder: Path, name: str, tally: Counter[str]) -> int:
         worker.run_pass(step, 0)
         launches.append(tally["kernels"] - before)
     return median_low(launches)
+
+
+def _token_launches(folder: Path, tally: Counter[str]) -> float:
+    """Return the mean launches of a token in a pass after the first, between that of its prompts and its last."""
+    run = LocalRun(config_of(folder, "sampler", "dtype=bfloat16", "task.max_new_tokens=18"), device="cuda")
+    run.worker.run_pass(0, 0)
+    counts = []
+    step = PackedDecoder.step
+
+    def counted(decoder: PackedDecoder) -> object:
+        counts.append(tally["kernels"])
+        return step(decoder)
+
+    with patch.object(PackedDecoder, "step", counted):
+        run.worker.run_pass(0, 0)
+    return (counts[-1] - counts[1]) / (len(counts) - 2)
 
 
 if __name__ == "__main__":

@@ -412,7 +412,7 @@ class RunKeys(TypedDict, total=False):
     """Port of the run's page, `/metrics` and `/status`; 0: any free one."""
     report_to: str | Sequence[str]
     """Experiment trackers: one, a list, or `all` that are installed."""
-    format: Literal[10]
+    format: Literal[11]
     """Written by Zoray into a run's config.yaml: the format of the stored run."""
     inherited: Mapping[Any, Any] | None
     """Written by Zoray for a run of an [earlier release](operations.md#older-runs)."""

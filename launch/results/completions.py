@@ -19,7 +19,7 @@ from zoray.data.private_rows import make_split
 from zoray.data.prompting import VARIABLES, stop_tokens_of
 from zoray.data.source import Row
 from zoray.errors import DataError
-from zoray.generation.text import CONTEXT_TOKENS, Detokenizer
+from zoray.generation.text import Detokenizer, context_before
 from zoray.inference.questions import Questions
 from zoray.ledger.header import Header
 from zoray.ledger.log import Ledger
@@ -81,9 +81,9 @@ def show_completions(
 
     def reference_of(question: _Question) -> str:
         """Return a reference as `predict` would give it, if the model wrote it."""
-        text = Detokenizer(tokenizer, [] if is_turn else question.prompt[-CONTEXT_TOKENS:], [], is_turn)
+        text = Detokenizer(tokenizer, context_before(tokenizer, question.prompt, is_turn), [], is_turn)
         tokens = takewhile(lambda token: token not in stops, question.reference)
-        return surplus.sub("", "".join(map(text.add, tokens)) + text.rest())
+        return surplus.sub("", text.rest(list(tokens)))
 
     wrong: list[tuple[_Question, _Completion]] = []
     right: list[tuple[_Question, _Completion]] = []

@@ -12,7 +12,7 @@ from launch.serving.request import MAX_CHOICES, Request, RequestError
 from launch.serving.turns import TurnFields
 from zoray.data.chat.calls import CallParser
 from zoray.data.chat.messages import Chat, prompt_chat
-from zoray.data.chat.thoughts import Thoughts
+from zoray.data.chat.parser import ReplyParser
 from zoray.data.chat.turns import Message
 from zoray.data.prompting import template_text
 from zoray.errors import ConfigError, DataError, ModelError
@@ -91,25 +91,22 @@ class Prompts:
         def parse_calls() -> Message:
             assert parser is not None
             ending = [token for token in generation.tokens[-1:] if token in generation.stop_tokens]
-            return parser(generation.text + self._text(ending), self._text(prompt.tokens), prompt.opened)
+            return parser(generation.text + self._parser.text(ending), self._parser.text(prompt.tokens), prompt.opened)
 
         if not self._is_turn(request):
             return None
-        return TurnFields(self._thoughts, bool(prompt.opened), parse_calls if parser else None)
+        return TurnFields(self._parser, bool(prompt.opened), parse_calls if parser else None)
 
     @cached_property
     def _template(self) -> str:
         return template_text(self._config, self._engine.tokenizer)
 
     @cached_property
-    def _thoughts(self) -> Thoughts:
-        return Thoughts(self._engine.tokenizer, self._template)
+    def _parser(self) -> ReplyParser:
+        return ReplyParser(self._engine.tokenizer, self._template)
 
     def _is_turn(self, request: Request) -> bool:
         return request.chat and self._prompter.encoder.has_template
-
-    def _text(self, tokens: list[int]) -> str:
-        return str(self._engine.tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
 
     def _of_plain(self, prompt: str | list[int], max_tokens: int | None) -> Prompt:
         if not isinstance(prompt, str):
@@ -129,9 +126,7 @@ class Prompts:
             raise RequestError(f"{error.what} Send a `prompt` to /v1/completions.", "messages") from error
         except (DataError, ModelError) as error:
             raise RequestError(f"{error.where}: {error.what}", "messages") from error
-        last = chat.messages[-1]
-        prefill = last["content"] if last["role"] == "assistant" else ""
-        opened = self._thoughts.opened_by(self._text(prompt.tokens), prefill)
+        opened = self._parser.opened(prompt.tokens, chat.messages)
         return replace(prompt, opened=opened, calls=self._call_parser(chat) if tools else None)
 
     def _call_parser(self, chat: Chat) -> CallParser:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
-from zoray.data.chat.thoughts import Parts, Thoughts
+from zoray.data.chat.parser import Parts, ReplyParser
 from zoray.data.chat.turns import TAGS, Message
 from zoray.generation.text import overlap
 
@@ -23,8 +22,8 @@ class TurnFields:
         parse_calls: Returns the message of the whole turn, or raises `ValueError`. None if the request has no tools.
     """
 
-    def __init__(self, thoughts: Thoughts, is_open: bool, parse_calls: Callable[[], Message] | None) -> None:
-        self._thoughts = thoughts
+    def __init__(self, parser: ReplyParser, is_open: bool, parse_calls: Callable[[], Message] | None) -> None:
+        self._parser = parser
         self._is_open = is_open
         self._parse_calls = parse_calls
         self._sent = Parts("", "")
@@ -35,14 +34,7 @@ class TurnFields:
             text = text[: len(text) - max(overlap(text, mark) for mark in _MARKS)]
             if self._parse_calls or not text.strip():  # a call shows only at its end, and a tag may follow a space
                 return {}
-        parts = self._thoughts.parts(text, self._is_open) or Parts("", text)
-        calls = []
-        if self._parse_calls:
-            with suppress(ValueError):  # the client gets a malformed call as text
-                message = self._parse_calls()
-                if calls := message.get("tool_calls", []):
-                    said = self._thoughts.parts(message["content"]) or Parts("", message["content"])
-                    parts = Parts(parts.thought, said.answer.strip())
+        parts, calls = self._parser.with_calls(text, self._is_open, self._parse_calls)
         thought, answer = (now.removeprefix(sent) for now, sent in zip(parts, self._sent, strict=True))
         self._sent = parts
         fields = {"reasoning_content": thought, "content": answer, "tool_calls": list(map(_call, enumerate(calls)))}

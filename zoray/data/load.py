@@ -16,7 +16,7 @@ from zoray.data.parts.users import used_by
 from zoray.data.parts.with_run import RunTokens
 from zoray.data.preparation import Preparation, preparing
 from zoray.data.private_rows import PrivateRows, PrivateSplit, columns_of
-from zoray.data.prompting import template_inputs
+from zoray.data.prompting import divides_at_prompt, template_inputs
 from zoray.data.tasks.reward import Reward
 from zoray.data.tasks.supervised import CausalLM, Choices, Classification, Generation
 from zoray.errors import ModelError
@@ -32,7 +32,7 @@ from zoray.schema.tasks.reward import RewardTask
 from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 from zoray.schema.traits import Trait
 from zoray.spsa.directions import shape_of
-from zoray.system.release import FORMAT, __version__
+from zoray.system.release import __version__
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -49,6 +49,9 @@ _IMPLEMENTATIONS: dict[type, type] = {
 
 _TOKEN_TRAITS = frozenset({Trait.DOUBLE_BOS, Trait.SEPARATE_CHOICES, Trait.SPACED_ANSWERS})
 """The traits that encoders read."""
+
+_ROWS_FORMAT = 10
+"""The last format that reads rows otherwise than the one before, where no trait keeps the former way."""
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json")
 
@@ -98,7 +101,8 @@ def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
     assert config.privacy is not None
     return {
         **{name: value for name, value in fixed_keys(config).items() if name.startswith("task.")},
-        "Zoray's format": FORMAT,  # another one may read the rows otherwise
+        "Zoray's format": _ROWS_FORMAT,
+        **({"the division of prompts": True} if divides_at_prompt(config) else {}),
         **{f"the trait {trait}": True for trait in config.traits & _TOKEN_TRAITS},
         "loss": config.loss,  # DPO ends each choice with the EOS token
         "privacy.unit": config.privacy.unit,

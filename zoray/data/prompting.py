@@ -18,6 +18,7 @@ from zoray.data.chat.template import ChatTemplate
 from zoray.errors import ModelError, reason
 from zoray.ledger.header import Prompting
 from zoray.model.weights.source import find, model_file, read_config
+from zoray.schema.traits import Trait
 from zoray.system import presence
 from zoray.system.deleting import Proof, remove_file
 
@@ -79,6 +80,11 @@ def template_inputs(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> l
 def own_template(config: DataConfig) -> str | None:
     """Return the template that a run has in place of its model's."""
     return getattr(config.task, "chat_template", None)
+
+
+def divides_at_prompt(config: DataConfig) -> bool:
+    """Return whether an answer is trained behind just the tokens of a plain prompt that the model is later given."""
+    return config.task.kind in ("causal_lm", "generation") and Trait.MERGED_ANSWERS not in config.traits
 
 
 def template_text(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> str:

@@ -168,6 +168,7 @@ def encode_answers(
     beginning: int = 0,
     whole_words: bool = False,
     one_bos: bool = False,
+    as_generated: bool = False,
 ) -> list[Example]:
     """Return the `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
 
@@ -182,6 +183,8 @@ def encode_answers(
         whole_words: Whether no token has parts of two words. So an answer is tokenized once for all prompts that
             end in the same word.
         one_bos: Whether to leave out the tokenizer's BOS token where a prompt spells one out.
+        as_generated: Whether the answer instead begins behind the tokens that a model is given to generate it
+            (`without_loose_space`). If it would merge with those, it is tokenized by itself.
 
     Raises:
         DataError: An answer has no token that could be predicted.
@@ -204,9 +207,19 @@ def encode_answers(
 
     # An answer may merge with the prompt's last tokens: how many of them it replaces, and by which.
     endings = {}
+    loose: dict[str, int] = {}
     for (key, prompt), row in zip(representatives.items(), joined_rows, strict=True):
-        start = common_tokens(prompt_tokens[prompt], row)
-        endings[key] = (len(prompt_tokens[prompt]) - start, row[start:])
+        own = prompt_tokens[prompt]
+        start = common_tokens(own, row)
+        answer_tokens = row[start:]
+        if as_generated:
+            given = without_loose_space(tokenizer, prompt, own, loose)
+            is_merged = start < len(given)
+            start = len(given)
+            answer_tokens = (
+                _continued(tokenizer, lead_of(tokenizer, prompt, given) + key[1]) if is_merged else row[start:]
+            )
+        endings[key] = (len(own) - start, answer_tokens)
     examples = []
     for prompt, answer, place in texts:
         replaced, answer_tokens = endings[contexts[prompt], answer]
@@ -214,6 +227,37 @@ def encode_answers(
         tokens = prompt_tokens[prompt][:start] + answer_tokens
         examples.append(truncate_pair(tokens, [start], place, bos, max_length, reserved, beginning))
     return examples
+
+
+def without_loose_space(
+    tokenizer: PreTrainedTokenizerBase, prompt: str, tokens: list[int], known: dict[str, int] | None = None
+) -> list[int]:
+    """Return a plain prompt's tokens without those of the white space at its end that a following word would take.
+
+    Args:
+        known: The numbers of such tokens that earlier calls have found, by a prompt's last word.
+    """
+    if not prompt[-1:].isspace():
+        return tokens
+    known = {} if known is None else known
+    if (word := _last_word(prompt)) not in known:
+        alone, answered = token_ids(tokenizer, [word, f"{word}a"])
+        known[word] = len(alone) - common_tokens(alone, answered)
+    return tokens[: len(tokens) - known[word]] or tokens
+
+
+def lead_of(tokenizer: PreTrainedTokenizerBase, prompt: str, tokens: list[int]) -> str:
+    """Return the white space at the end of a plain prompt that its tokens lack. The model writes it again."""
+    if not prompt[-1:].isspace():
+        return ""
+    read = str(tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+    return prompt[len(prompt.rstrip()) :].removeprefix(read[len(read.rstrip()) :])
+
+
+def _continued(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
+    """Return the tokens of a text that follows others, without the space that SentencePiece puts before it."""
+    lead, both, alone = token_ids(tokenizer, [_LEAD, _LEAD + text, text])
+    return both[len(lead) :] if both[: len(lead)] == lead and both[len(lead) :] else alone
 
 
 def _last_word(text: str) -> str:

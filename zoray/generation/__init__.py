@@ -14,3 +14,6 @@
 
 Read `packed` first. This folder may import `zoray.model` and all below it.
 """
+
+PAGE = 64
+"""Slots in a page of the cache. With 16, a CPU's attention takes half as long again."""

@@ -18,10 +18,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from zoray.generation import PAGE
 from zoray.model.forward.attention import has_flash_attention
-
-PAGE = 64
-"""Slots of a page. With 16, a CPU's attention takes half as long again."""
 
 Slots = npt.NDArray[np.int64]
 

@@ -9,7 +9,8 @@ from typing import Any, Protocol
 
 import torch
 
-from zoray.generation.cache import PAGE, Cache, token_bytes
+from zoray.generation import PAGE
+from zoray.generation.cache import Cache, token_bytes
 from zoray.generation.completion import Generation
 from zoray.generation.packed import Limits, PackedDecoder
 from zoray.generation.padded import TURN_TOKENS, Padded, PaddedDecoder

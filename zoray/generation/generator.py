@@ -17,7 +17,7 @@ from zoray.generation.padded import Padded
 from zoray.generation.sampler import Agreed
 from zoray.generation.self_check import follows_trees
 from zoray.generation.settings import needs_transformers
-from zoray.generation.text import Detokenizer, special_stops
+from zoray.generation.text import Detokenizer, context_before, special_stops
 from zoray.generation.turns import LONG_TOKENS, Context, PackedTurns, PaddedTurns, Turns
 from zoray.model.forward.batch import Batch
 from zoray.model.forward.packing import can_pack_length
@@ -168,12 +168,14 @@ class Generator:
 
         def begin(context: Context) -> Generation:
             sampling = Sampling(temperature, seed=context.seed)
-            return Generation(list(context.tokens), self.max_new_tokens, ends, self._detokenizer(), sampling)
+            text = self._detokenizer(() if model.config.is_encoder_decoder else context.tokens)
+            return Generation(list(context.tokens), self.max_new_tokens, ends, text, sampling)
 
         return begin
 
-    def _detokenizer(self) -> Detokenizer:
-        return Detokenizer(self.tokenizer, self._before, self.stops)
+    def _detokenizer(self, prompt: Sequence[int] = ()) -> Detokenizer:
+        before = self._before or context_before(self.tokenizer, prompt, is_turn=True)
+        return Detokenizer(self.tokenizer, before, self.stops)
 
     def _finish(self, generation: Generation) -> Completion:
         tokens = generation.tokens

@@ -204,7 +204,7 @@ class PackedDecoder:
                 left -= row.read - first
         rows = self._seated(sorted(spans, key=lambda row: len(spans[row].tokens) > 1))
         ordered = [spans[row] if row else PADDING for row in rows]
-        drawing = [row and row.generation for row, span in zip(rows, ordered, strict=True) if span.draws]
+        drawing = [row.generation if row else None for row, span in zip(rows, ordered, strict=True) if span.draws]
         inputs = lay_out(self._cache, ordered, Draws.of(drawing), bool(self.lanes))
         drawn = agree(self._token(inputs), self._agreed)
         hand_over(drawing, [drawn] if drawing else [])
@@ -220,7 +220,7 @@ class PackedDecoder:
 
     def _continue(self, stretch: _Stretch) -> None:
         ahead = len(stretch.drawn)
-        generations = [row and row.generation for row in stretch.rows]
+        generations = [row.generation if row else None for row in stretch.rows]
         spans = [_next_token(row, ahead) if row else PADDING for row in stretch.rows]
         inputs = lay_out(self._cache, spans, Draws.of(generations, ahead), bool(self.lanes))
         if ahead:

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from zoray.generation.cache import PAGE, Slots
+from zoray.generation import PAGE
+from zoray.generation.cache import Slots
 from zoray.system.transfers import upload_all
 
 _SEATS = 8
@@ -28,23 +29,23 @@ class _Products(NamedTuple):
 
     Attributes:
         pages: Their numbers, or None for the cache's first ones, which need no copy.
-        count: The number of pages.
+        size: The number of pages.
         first: The number of seats of earlier products.
     """
 
     pages: torch.Tensor | None
-    count: int
+    size: int
     seats: int
     first: int
 
     def of(self, kept: torch.Tensor) -> torch.Tensor:
         """Return the keys or values, (pages * heads, PAGE, features). Scores need float32: Qwen2's exceed 1000."""
-        return (kept[: self.count] if self.pages is None else kept.index_select(0, self.pages)).flatten(0, 1).float()
+        return (kept[: self.size] if self.pages is None else kept.index_select(0, self.pages)).flatten(0, 1).float()
 
     def multiply(self, left: torch.Tensor, right: torch.Tensor, out: torch.Tensor) -> None:
         """Multiply its seats in a tensor (all seats * heads, queries, n) by a matrix for each page and head."""
-        heads = len(right) // self.count
-        own = slice(self.first * heads, (self.first + self.count * self.seats) * heads)
+        heads = len(right) // self.size
+        own = slice(self.first * heads, (self.first + self.size * self.seats) * heads)
         factor, product = (tensor[own].view(len(right), -1, tensor.shape[2]) for tensor in (left, out))
         torch.bmm(factor, right, out=product)
 
@@ -84,7 +85,7 @@ class PagedAttention:
         self._places = np.empty((4, len(pages)), np.int64)  # of each read: its products' first, seats; its page, seat
         readers = np.bincount(pages)[pages]
         self._seat_alone(np.flatnonzero(readers == 1), pages)
-        self._seat_together(np.flatnonzero(readers > 1), pages, min(_SEATS, readers.max()))
+        self._seat_together(np.flatnonzero(readers > 1), pages, min(_SEATS, int(readers.max())))
         self._routes: dict[tuple[int, int], _Routes] = {}
 
     def __call__(self, query: torch.Tensor, kept: Sequence[torch.Tensor], scale: float | None) -> torch.Tensor:
@@ -122,10 +123,10 @@ class PagedAttention:
             reads = reads[np.argsort(pages[reads], kind="stable")]
             ordered = pages[reads]
             seat = (np.arange(len(reads)) - ordered.searchsorted(ordered)) % seats
-            self._add(ordered[seat == 0], int(seats), reads, np.cumsum(seat == 0) - 1, seat)
+            self._add(ordered[seat == 0], seats, reads, np.cumsum(seat == 0) - 1, seat)
 
     def _add(self, pages: Slots | None, seats: int, reads: Slots, places: Slots, seat: Slots | int) -> None:
-        first = sum(part.count * part.seats for part in self._products)
+        first = sum(part.size * part.seats for part in self._products)
         (uploaded,) = [None] if pages is None else upload_all([torch.from_numpy(pages)], self._device)
         self._products.append(_Products(uploaded, int(places.max()) + 1, seats, first))
         self._places[:, reads] = np.broadcast_arrays(first, seats, places, seat)
@@ -133,7 +134,7 @@ class PagedAttention:
     def _find_routes(self, heads: int, group: int) -> _Routes:
         first, seats, page, seat = self._places[:, :, None]
         places = first * heads + (page * heads + np.arange(heads)) * seats + seat  # (reads, heads)
-        count = heads * sum(part.count * part.seats for part in self._products)
+        count = heads * sum(part.size * part.seats for part in self._products)
         to_seats = np.zeros(count, np.int64)
         to_seats[places] = self._rows[:, None] * heads + np.arange(heads)
         sizes = np.ones(count, np.int64)

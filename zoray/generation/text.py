@@ -87,6 +87,15 @@ class Detokenizer:
         return new
 
 
+def context_before(tokenizer: Any, prompt: Sequence[int], is_turn: bool) -> list[int]:
+    """Return the tokens behind which a completion is decoded. Without any, SentencePiece drops its first space.
+
+    That space only parts a turn from its prompt, unless the prompt has white space of its own for that.
+    """
+    before = list(prompt[-CONTEXT_TOKENS:])
+    return [] if is_turn and not tokenizer.decode(before, clean_up_tokenization_spaces=False)[-1:].isspace() else before
+
+
 def overlap(text: str, stop: str) -> int:
     """Return the length of the longest proper prefix of `stop` that `text` ends with."""
     return next((size for size in range(len(stop) - 1, 0, -1) if text.endswith(stop[:size])), 0)

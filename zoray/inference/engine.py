@@ -16,7 +16,7 @@ from zoray.data.tokens import sized_chunks, token_ids
 from zoray.errors import DataError, reason
 from zoray.generation.completion import Generation, Sampling
 from zoray.generation.decoder import Decoder
-from zoray.generation.text import CONTEXT_TOKENS, Detokenizer, special_stops
+from zoray.generation.text import Detokenizer, context_before, special_stops
 from zoray.inference.forms import Form
 from zoray.inference.network import Network, Placement
 from zoray.inference.questions import Question, Questions, checked_row
@@ -139,7 +139,7 @@ class Engine:
             is_turn: Whether it is a turn of a chat, with its special tokens. Other text is as it follows the prompt's.
             lead: The end of the prompt that its tokens lack (`Prompter.lead`).
         """
-        before = [] if is_turn or self.network.is_seq2seq else prompt[-CONTEXT_TOKENS:]
+        before = [] if self.network.is_seq2seq else context_before(self.tokenizer, prompt, is_turn)
         text = Detokenizer(self.tokenizer, before, stops, is_turn, lead)
         ends = {*self._stop_tokens, *special_stops(self.tokenizer, stops)}
         return Generation(prompt, max_tokens, ends, text, sampling)

@@ -10,13 +10,12 @@ import hashlib
 import json
 import logging
 import math
-import re
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from zoray.data.base import Task
-from zoray.data.chat.references import REFERENCE_NAMES, without_thought
-from zoray.data.chat.thoughts import Parts, Thoughts
+from zoray.data.chat.parser import ReplyParser
+from zoray.data.chat.references import REFERENCE_NAMES
 from zoray.data.prompting import template_text
 from zoray.data.source import Cells
 from zoray.data.tokens import token_ids
@@ -52,9 +51,6 @@ _TRIED_ROWS = 4
 _TRIED_ANSWER = "42"
 """What the functions are tried on before step 0: the references of the first rows, or this text where there is none."""
 
-_TAIL = 16
-"""Tokens at the end of a prompt in which it may open a thought."""
-
 
 class Metrics:
     """The held-out rows of a run that has `task.metrics`, and the functions that score their answers.
@@ -73,9 +69,9 @@ class Metrics:
     def __init__(self, config: RunConfig, task: Task) -> None:
         self._config = config
         self._tokenizer = task.tokenizer
-        self._thoughts = Thoughts(task.tokenizer, template_text(config, task.tokenizer))
         header: Header = {"prompting": task.prompting} if task.prompting else {}  # type: ignore[typeddict-item]
-        self._frame = re.compile(framing_space(config, task.tokenizer, header))
+        frame = framing_space(config, task.tokenizer, header)
+        self._parser = ReplyParser(task.tokenizer, template_text(config, task.tokenizer), frame)
         with quiet():
             rows = answered_rows(config, task)
             references = [text for row in rows for text in listed(row.reference)]
@@ -152,15 +148,9 @@ class Metrics:
             row = checked_row(form, (cells, place))
             (question,) = questions[id(form)].of([row])
             self._leads[question.readings[0].tokens] = question.lead
-            plain = self._plain(reference) if isinstance(reference, str) else reference
+            plain = self._parser.answer(reference) if isinstance(reference, str) else reference
             given: Cells = dict.fromkeys(REFERENCE_NAMES if reference else (), plain)
             yield Episode(list(question.readings[0].tokens), questions[id(form)].prompt(*row), cells=given | cells)
-
-    def _plain(self, reference: str) -> str:
-        """Return a reference without its thought, and with the white space that the model's answer would keep."""
-        if self._thoughts.parts(reference) is None:
-            return self._frame.sub("", reference)
-        return without_thought(reference, self._thoughts)
 
     def _answers(self, replica: Replica, header: Header, device: str, own: list[int]) -> dict[int, list[Episode]]:
         """Return the answered episodes of some groups. One that has no answer has a `failure`."""
@@ -185,15 +175,14 @@ class Metrics:
         return [
             Episode(asked.prompt, failure=reason(one.error))
             if one.error
-            else self._answered(asked, self._frame.sub("", one.text), one.tokens)
+            else self._answered(asked, self._parser.unframed(one.text), one.tokens)
             for asked, one in zip(group, generations, strict=True)
         ]
 
     def _answered(self, asked: Episode, text: str, tokens: list[int]) -> Episode:
-        opened = self._thoughts.opened_by(str(self._tokenizer.decode(asked.prompt[-_TAIL:])))
-        parts = self._thoughts.parts(text, bool(opened))
+        parts = self._parser.parts(text, bool(self._parser.opened(asked.prompt, asked.question)))
         episode = Episode(asked.prompt, asked.question, cells=asked.cells)
-        episode.add_turn(Completion(text, tokens, [], False), parts and Parts(parts.thought, parts.answer.strip()))
+        episode.add_turn(Completion(text, tokens, [], False), parts)
         return episode
 
     def _sums(self, episodes: list[Episode]) -> tuple[MetricSums, ...]:

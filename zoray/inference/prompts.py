@@ -10,7 +10,7 @@ from typing import Any
 from zoray.data.chat.messages import Chat, plain_texts
 from zoray.data.encoders.base import Encoder
 from zoray.data.prompting import for_request, template_text
-from zoray.data.tokens import common_tokens, prompt_ids, require_unicode, token_ids, without_frame
+from zoray.data.tokens import lead_of, prompt_ids, require_unicode, token_ids, without_frame, without_loose_space
 from zoray.errors import DataError
 from zoray.run.usage.conventions import merges_white_space
 from zoray.schema import RunConfig
@@ -47,17 +47,11 @@ class Prompter:
         if Trait.DOUBLE_BOS in self._config.traits:
             return token_ids(tokenizer, [text], special=True)[0]
         tokens = prompt_ids(tokenizer, [text])[0]
-        if text[-1:].isspace() and self._merges_white_space:
-            answered = prompt_ids(tokenizer, [f"{text}a"])[0]
-            return tokens[: common_tokens(tokens, answered)] or tokens
-        return tokens
+        return without_loose_space(tokenizer, text, tokens) if self._merges_white_space else tokens
 
     def lead(self, text: str, tokens: list[int]) -> str:
         """Return the white space at the end of a plain prompt that its tokens lack, because an answer may take it."""
-        if self.encoder.seq2seq or not text[-1:].isspace():
-            return ""
-        read = str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
-        return text[len(text.rstrip()) :].removeprefix(read[len(read.rstrip()) :])
+        return "" if self.encoder.seq2seq else lead_of(self._tokenizer, text, tokens)
 
     def of_chat(self, chat: Chat, is_text: bool = False) -> list[int]:
         """Return the tokens after which the assistant replies, or continues its last message.

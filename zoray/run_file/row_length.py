@@ -21,6 +21,7 @@ from zoray.schema.pass_size import PASS_TOKENS
 from zoray.schema.privacy import hiding_key
 from zoray.schema.section import listed
 from zoray.schema.tasks.base import TaskSection
+from zoray.schema.tasks.reward import RewardTask
 from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask
 from zoray.system.files import File, exists
 from zoray.system.progress import printing_progress, with_progress
@@ -33,6 +34,9 @@ _log = logging.getLogger(__name__)
 
 _SHORT_CONTEXT = 512
 """Longest context that becomes the length of hidden data. A longer one would decide the memory and time of the run."""
+
+_THINKING_TOKENS = 2048
+"""Default `task.max_new_tokens` of a model that thinks. A thought that is cut leaves no answer to reward."""
 
 _LEAVES_REMOTE_DATA = ContextVar("leaves_remote_data", default=False)
 
@@ -166,7 +170,7 @@ def _split_long_batches(data: dict[str, Any], config: RunConfig, length: int) ->
 
 
 def _fill_in_new_tokens(data: dict[str, Any]) -> dict[str, int]:
-    """Raise the default `task.max_new_tokens` of the kind `generation` to twice the longest answer, if it cuts one.
+    """Raise the default `task.max_new_tokens` if it would cut answers: those of the data, or a model's thoughts.
 
     Returns:
         The usual `max_length` with room for those tokens, as a key. Nothing if the default stays.
@@ -174,23 +178,34 @@ def _fill_in_new_tokens(data: dict[str, Any]) -> dict[str, int]:
     task = data["task"]
     if "max_new_tokens" in task or hiding_key(data):
         return {}
-    from zoray.data.source import find_files
-    from zoray.run_file.data_size import with_tokenizer
-
     with suppress(ValidationError, ConfigError, DataError, ModelError):  # the run reports it
         config = RunConfig.model_validate({**data, "max_steps": 1})
         keys = config.task
-        if not isinstance(keys, GenerationTask) or leaves_data([*listed(keys.train), *listed(keys.eval)]):
+        if not isinstance(keys, GenerationTask | RewardTask):
             return {}
-        files = find_files(keys.train) + (find_files(keys.eval, held_out=True) if keys.eval else [])
-        longest = with_tokenizer(_longest_answer, config, files, keys.max_new_tokens)
+        wanted, why = _wanted_new_tokens(config, leaves_data([*listed(keys.train), *listed(keys.eval)]))
         room = keys.max_length // 2 if "max_length" in task else context_of(config) / 2
-        if longest >= keys.max_new_tokens and room > keys.max_new_tokens:
-            task["max_new_tokens"] = int(min(2 * longest, room))
-            text = "task.max_new_tokens is not given: %d, since the longest answer has %d tokens"
-            _log.warning(text, task["max_new_tokens"], longest)
+        if min(wanted, room) > keys.max_new_tokens:
+            task["max_new_tokens"] = int(min(wanted, room))
+            _log.warning("task.max_new_tokens is not given: %d, since %s", task["max_new_tokens"], why)
             return {"max_length": int(min(keys.max_length + task["max_new_tokens"], 2 * room))}
     return {}
+
+
+def _wanted_new_tokens(config: RunConfig, is_remote: bool) -> tuple[int, str]:
+    """Return the tokens that a completion needs, with the reason; or 0 if the default suffices."""
+    from zoray.data.source import find_files
+    from zoray.run_file.data_size import with_tokenizer
+    from zoray.run_file.thinking import thinks
+
+    keys: Any = config.task
+    if isinstance(keys, RewardTask):
+        return _THINKING_TOKENS * thinks(config), "the model thinks before it answers"
+    if is_remote:
+        return 0, ""
+    files = find_files(keys.train) + (find_files(keys.eval, held_out=True) if keys.eval else [])
+    longest = with_tokenizer(_longest_answer, config, files, keys.max_new_tokens)
+    return 2 * longest * (longest >= keys.max_new_tokens), f"the longest answer has {longest} tokens"
 
 
 def _longest_answer(config: RunConfig, files: list[File], least: float) -> int:

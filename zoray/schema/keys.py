@@ -423,7 +423,7 @@ class TopLevelKeys(Section):
         Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
         Discriminator(lambda value: "list" if isinstance(value, list) else "name"),
     ] = key("none", "Experiment trackers: one, a list, or `all` that are installed.")
-    format: Literal[10] = key(FORMAT, "Written by Zoray into a run's config.yaml: the format of the stored run.")
+    format: Literal[11] = key(FORMAT, "Written by Zoray into a run's config.yaml: the format of the stored run.")
     inherited: InheritedConfig | None = key(
         None, "Written by Zoray for a run of an [earlier release](operations.md#older-runs).", fixed=True
     )

@@ -75,6 +75,8 @@ class Trait(StrEnum):
     """Special tokens and chat templates are added also to a text that has them."""
     REPEATED_PROMPT = auto()
     """Choices that all begin with their prompt get it once more."""
+    MERGED_ANSWERS = auto()
+    """The first token of an answer may take the end of a plain prompt, which a prediction reads by itself."""
 
     # How steps and answers are counted.
     LINEAR_PROGRESS = auto()

@@ -4,5 +4,5 @@ from typing import Final
 
 __version__ = "0.11.0.dev0"
 
-FORMAT: Final = 10
+FORMAT: Final = 11
 """Format of the runs that this release stores. `zoray.run.upgrade` reads the earlier ones."""

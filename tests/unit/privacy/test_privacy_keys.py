@@ -298,7 +298,7 @@ def test_another_format_gets_only_what_is_left_of_a_key(folder, site, monkeypatc
     first = curator_of(config)
     first.budget.charge("of the old run")
     name = first.data_name
-    monkeypatch.setattr("zoray.data.load.FORMAT", FORMAT + 1)
+    monkeypatch.setattr("zoray.data.load._ROWS_FORMAT", FORMAT + 1)
     if site:
         before = contents(folder)
         with pytest.raises(ConfigError, match="format"):

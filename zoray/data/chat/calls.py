@@ -16,8 +16,8 @@ from zoray.data.chat.call_formats import (
     without_calls,
 )
 from zoray.data.chat.completion import any_of, prompt_and_completion
+from zoray.data.chat.parser import CHANNEL, ReplyParser
 from zoray.data.chat.renderer import Renderer
-from zoray.data.chat.thoughts import CHANNEL, Thoughts
 from zoray.data.chat.turns import Message
 from zoray.errors import ConfigError, reason
 
@@ -63,7 +63,7 @@ class CallParser:
         named = rf"""["'](?:name|function)["']\s*:\s*["']{names}["']"""
         arguments = r"""["'](?:arguments|parameters)["']\s*:"""
         self._like_call = re.compile(rf"{_CALL_MARK}|{named}\s*,\s*{arguments}|{arguments}.*{named}", re.DOTALL)
-        self._thoughts = Thoughts(self._tokenizer, renderer.source.text)
+        self._thoughts = ReplyParser(self._tokenizer, renderer.source.text)
         stop = any_of(stops)
         calls = [{"id": "0" * 9, "type": "function", "function": _SAMPLE}]
         turn: Message = {"role": "assistant", "content": "", "tool_calls": calls}

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from zoray.data.cells import as_text
 from zoray.data.chat.messages import Chat, is_chat, parse_turns, parsed_chat
-from zoray.data.chat.thoughts import Parts, Thoughts
-from zoray.data.chat.turns import Turn
+from zoray.data.chat.parser import ALL_SPACE, CHANNEL, JOINING_SPACE
+from zoray.data.chat.turns import TAGS, Turn
 from zoray.schema.prompt import sole_expression
 
 REFERENCE_NAMES = ("answer", "reference")
@@ -37,6 +38,19 @@ def reward_reference(prompt: str, cells: Mapping[str, Any], place: str, last_tur
     return text if isinstance(text, str) else None
 
 
-def without_thought(reference: str, thoughts: Thoughts) -> str:
-    """Return what a reference says after its thought, if it has one."""
-    return (thoughts.parts(reference) or Parts("", reference)).answer.strip()
+def frame_of(last_turn: LastTurn) -> str:
+    """Return the pattern of what a template puts around an answer.
+
+    That is all white space, if it trims the answer or adds some. And it is the role, if the prompt leaves that out.
+    """
+    word = "zqwordqz"
+    said = f"  {word}\n"
+    turns = Turn({"role": "user", "content": "a"}), Turn({"role": "assistant", "content": said})
+    written = last_turn(Chat(turns, "task"))
+    before = written.partition(word)[0]
+    has_thought = any(mark in before for mark in (CHANNEL, *TAGS.values()))
+    role = "" if has_thought or word not in written else before.strip()
+    is_verbatim = written.endswith(said) and (has_thought or written == role + said)
+    if not role:
+        return JOINING_SPACE if is_verbatim else ALL_SPACE
+    return rf"\A{re.escape(role)}|{JOINING_SPACE}" if is_verbatim else rf"\A\s*{re.escape(role)}\s*|{ALL_SPACE}"

@@ -12,16 +12,18 @@ from typing_extensions import TypeVar
 
 from zoray.data import DataConfig, tokens
 from zoray.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
+from zoray.data.chat.parser import ALL_SPACE
+from zoray.data.chat.references import frame_of
 from zoray.data.chat.template import ChatTemplate, Rendered
 from zoray.data.chat.turns import excerpt, is_of_assistant
 from zoray.data.encoders.useless_rows import counting_blank
 from zoray.data.held_out import rows_of_side
-from zoray.data.prompting import VARIABLES, own_template, template_of
+from zoray.data.prompting import VARIABLES, divides_at_prompt, own_template, template_of
 from zoray.data.readers.missing_column import naming_keys
 from zoray.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray.data.tokens import Example
 from zoray.data.unused import UnusedColumns, warn_of_class_numbers, warn_of_labels
-from zoray.errors import DataError
+from zoray.errors import DataError, ModelError
 from zoray.model.weights.seq2seq import is_seq2seq
 from zoray.schema.prompt import columns, evaluate, render, sole_expression
 from zoray.schema.tasks.base import TaskSection
@@ -207,6 +209,14 @@ class Encoder(Generic[_Section]):
         """Return what a model generates for a chat's last message. Raises ModelError if the run has no template."""
         return self.template.last_turn(chat)
 
+    @cached_property
+    def turn_frame(self) -> str:
+        """Return the pattern of what only frames the answer in a turn of the run's chats."""
+        try:
+            return frame_of(self.last_turn)
+        except (DataError, ModelError):  # the rows report it
+            return ALL_SPACE
+
     def is_formatted(self, text: str) -> bool:
         """Return whether a text has been through the run's chat template already."""
         return self.has_template and self.template.has_formatted(text)
@@ -290,6 +300,7 @@ class Encoder(Generic[_Section]):
                 self.prefix_length,
                 whole_words=whole_words,
                 one_bos=Trait.DOUBLE_BOS not in self.traits,
+                as_generated=divides_at_prompt(self._config),
             )
         return [
             example if kept == pair else {**example, "cut": [1]}

@@ -10,8 +10,8 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from zoray.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
+from zoray.data.chat.parser import CHANNEL, ReplyParser
 from zoray.data.chat.renderer import Renderer, TemplateSource
-from zoray.data.chat.thoughts import CHANNEL, Thoughts
 from zoray.data.encoders.base import Encoder
 from zoray.data.encoders.formatted import checking_first, of_prompt
 from zoray.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
@@ -143,6 +143,19 @@ class RewardEncoder(Encoder[RewardTask]):
         unset, off = (renderer.text_if_valid(question, add_generation_prompt=True) for renderer in renderers)
         return unset != off
 
+    def thinks(self, chat: Chat) -> bool:
+        """Return whether the model thinks before it answers a chat."""
+        if self._needs_switch:
+            chat = replace(chat, options={_SWITCH: True} | chat.options)
+        source = template_text(self._config, self.tokenizer)
+        is_opened = bool(ReplyParser(self.tokenizer, source).opened_by(self.template.prompt(chat)))
+        return is_opened or CHANNEL in source or self._has_switch(chat)
+
+    def _has_switch(self, chat: Chat) -> bool:
+        """Return whether the chat's prompt is another with thinking turned off."""
+        off = replace(chat, options=chat.options | {_SWITCH: False})
+        return self.template.prompt(off) != self.template.prompt(chat)
+
     def _warn_of_thoughts(self, row: Row, warn: Callable[[str], None]) -> None:
         if "zoray.rewards:pattern" in listed(self.task.reward) and "think>" in str(row[0].get("pattern")):
             warn(
@@ -150,13 +163,8 @@ class RewardEncoder(Encoder[RewardTask]):
                 "thought. To reward the tags, write a function that takes `completions`."
             )
         tokens = self.task.max_new_tokens
-        if tokens >= _THOUGHT_TOKENS or (prompt := self._prompt(*row)).chat is None:
-            return
-        source = str(own_template(self._config) or self.tokenizer.chat_template)
-        off = replace(prompt.chat, options=prompt.chat.options | {_SWITCH: False})
-        has_switch = self.template.prompt(off) != prompt.text
-        if has_switch or CHANNEL in source or Thoughts(self.tokenizer, source).opened_by(prompt.text):
-            remedy = f", or set task.chat_template_kwargs to {{{_SWITCH}: false}}" if has_switch else ""
+        if tokens < _THOUGHT_TOKENS and (chat := self._prompt(*row).chat) and self.thinks(chat):
+            remedy = f", or set task.chat_template_kwargs to {{{_SWITCH}: false}}" if self._has_switch(chat) else ""
             warn(
                 f"The model thinks before it answers, and few thoughts end within task.max_new_tokens, {tokens}. One "
                 f"that does not leaves no answer. Raise that key and task.max_length by 1,000 or more{remedy}."

@@ -13,7 +13,9 @@ from torch import nn
 
 from zoray.data import DataConfig
 from zoray.data.base import Task, WeightedBatch
+from zoray.data.chat.parser import JOINING_SPACE, ReplyParser
 from zoray.data.examples import Examples
+from zoray.data.prompting import template_text
 from zoray.data.source import Cells
 from zoray.errors import DataError
 from zoray.generation.generator import Generator
@@ -57,6 +59,7 @@ class Reward(Task[RewardTask]):
         super().__init__(config, tokenizer)
         self._seed = config.seed
         self._rows_per_pass = 2 * config.directions_per_pass * config.per_direction_batch_size
+        self._template = template_text(config, tokenizer)
         task = self.settings
         # A policy gradient samples by itself, and is evaluated greedily.
         samples_here = not config.recipe_rules.backpropagates
@@ -65,6 +68,12 @@ class Reward(Task[RewardTask]):
         ends = self.prompting["stop_tokens"] if self.prompting else []
         is_plain = not (self.prompting or self.encoder.seq2seq)
         self.generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends, is_plain)
+
+    @cached_property
+    def parser(self) -> ReplyParser:
+        """Return what reads the model's turns, and the rows' references."""
+        frame = self.encoder.turn_frame if self.prompting else JOINING_SPACE
+        return ReplyParser(self.tokenizer, self._template, frame, self.settings.stop, self.generator.end_tokens)
 
     @cached_property
     def columns(self) -> list[str]:

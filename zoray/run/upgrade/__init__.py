@@ -45,7 +45,8 @@ def todays_header(header: Header, store: RunStore) -> Header:
         return header
     from zoray.run.upgrade.changes import upgraded_mathematics
 
-    return with_todays_digests({**header, "format": FORMAT, "mathematics": upgraded_mathematics(header)}, store)
+    upgraded: Header = {**header, "format": FORMAT, "mathematics": upgraded_mathematics(header)}
+    return upgraded if header.get("format") else with_todays_digests(upgraded, store)
 
 
 def _is_older(stored_format: object, store: RunStore) -> bool:
@@ -53,7 +54,7 @@ def _is_older(stored_format: object, store: RunStore) -> bool:
     if isinstance(stored_format, int) and stored_format > FORMAT:
         what = f"The run has format {stored_format}, and this release of Zoray reads formats up to {FORMAT}."
         raise RunError(what, where=store.address, advice="upgrade Zoray")
-    return stored_format is None
+    return stored_format is None or (type(stored_format) is int and stored_format < FORMAT)
 
 
 def _stored_header(store: RunStore) -> Header | None:

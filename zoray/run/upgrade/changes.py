@@ -1,6 +1,7 @@
-"""What the keys of a run from release 0.2.0 to 0.9.0 mean in today's keys.
+"""What the keys of a run from release 0.2.0 to 0.10.0 mean in today's keys.
 
-Those releases recorded no `format`. They numbered their rules for data and for models, and left some defaults out.
+Release 0.10.0 has format 10. The earlier ones recorded no `format`. They numbered their rules for data and for models,
+and left some defaults out.
 
 | release       | 0.2.0 | bdb4d72 | 0.3.0 | 0.4.0 | 0.5.0 | 0.6.0 | 0.7.0, 0.8.0 | 0.9.0 |
 | `data_rules`  | none  | 2       | 3     | 4     | 5     | 6     | 6            | 7     |
@@ -53,13 +54,23 @@ _UNWRITTEN = {
 """The values that were left out of config.yaml and of the ledger, for each estimator."""
 
 
-def upgrade(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any]:
+def upgrade(recorded: Mapping[str, Any], header: Header | None, stored_format: object = None) -> dict[str, Any]:
     """Return the keys that say in today's form what a stored run has done.
 
     Args:
         recorded: The run's keys. Like the result, they are flat, as in `task.max_length`.
         header: The header of its ledger, as it is stored.
     """
+    changes = _to_format_10(recorded, header) if stored_format is None else {}
+    keys = {**recorded, **changes}
+    if keys.get("task.kind") in ("causal_lm", "generation"):
+        changes["inherited.traits"] = [*(keys.get("inherited.traits") or ()), Trait.MERGED_ANSWERS.value]
+        noise_keys = _noise_keys(header) if "privacy.epsilon" in keys and header else None
+        changes["inherited.noise_keys"] = keys.get("inherited.noise_keys") or noise_keys
+    return changes
+
+
+def _to_format_10(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any]:
     data_rules, model_rules = (rules if type(rules := recorded.get(name)) is int else 1 for name in _RULES)
     unwritten = dict(_UNWRITTEN.get(str(recorded.get("estimator", "spsa")), {}))
     is_private = "privacy.epsilon" in recorded
@@ -89,11 +100,18 @@ def upgrade(recorded: Mapping[str, Any], header: Header | None) -> dict[str, Any
 
 def upgrade_config(keys: dict[str, Any], header: Header | None) -> None:
     """Apply `upgrade` to the unchecked content of a config.yaml."""
+    stored_format = keys.get("format")
     sections = {name: section for name, section in keys.items() if isinstance(section, dict)}
     flat = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
-    for name, value in upgrade(keys | flat, header).items():
+    for name, value in upgrade(keys | flat, header, stored_format).items():
         section, _, key = name.rpartition(".")
-        (keys.setdefault(section, {}) if section else keys)[key] = value
+        if section:
+            keys[section] = (keys.get(section) or {}) | {key: value}
+        else:
+            keys[key] = value
+    keys["format"] = FORMAT
+    if stored_format is not None:
+        return
     for name in _RULES:
         keys.pop(name, None)
     if isinstance(task := keys.get("task"), dict):
@@ -101,13 +119,13 @@ def upgrade_config(keys: dict[str, Any], header: Header | None) -> None:
     if keys.get("num_train_epochs") is None and keys.get("max_steps") == _MOST_DEFAULT_STEPS:
         keys["expected_examples"] = None  # it is where counting stopped, and the run's length is no epoch
     keys.setdefault("load_best_model_at_end", False)
-    keys["format"] = FORMAT
 
 
 def upgraded_mathematics(header: Header) -> dict[str, Any]:
     """Apply `upgrade` to the keys in a ledger's header."""
     recorded = header["mathematics"]
-    return {name: value for name, value in recorded.items() if name not in _RULES} | upgrade(recorded, header)
+    kept = {name: value for name, value in recorded.items() if name not in _RULES}
+    return kept | upgrade(recorded, header, header.get("format"))
 
 
 def _traits(table: Mapping[int, tuple[Trait, ...]], rules: int) -> list[str]:

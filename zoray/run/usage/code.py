@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from jinja2 import Environment, FileSystemLoader, Template
 
+from zoray.data.chat.parser import AFTER_THOUGHT
 from zoray.data.chat.renderer import Renderer, TemplateSource
 from zoray.data.chat.turns import ROLES
 from zoray.data.encoders.masked import MaskedEncoder
@@ -177,6 +178,7 @@ def _of_prompt(config: RunConfig, tokenizer: Any, header: Header) -> dict[str, A
         "max_new_tokens": completion_length(task),
         "text_is_message": reads_text_as_message(config, header),
         "writes_turns": writes_turns(config, tokenizer, header),
+        "after_thought": AFTER_THOUGHT,
         "surplus_space": surplus_space(config, tokenizer, header),
         "stops": stops,
         "turned_off": off_in_sampler(config, header),

@@ -6,7 +6,9 @@ import json
 import math
 from typing import Any
 
+from zoray.data.chat.parser import ALL_SPACE, JOINING_SPACE
 from zoray.data.chat.turns import TAGS
+from zoray.data.encoders.base import Encoder
 from zoray.data.prompting import template_text
 from zoray.data.tokens import token_ids
 from zoray.ledger.header import Header, Prompting
@@ -88,10 +90,11 @@ def writes_turns(config: RunConfig, tokenizer: Any, header: Header) -> bool:
 
 def framing_space(config: RunConfig, tokenizer: Any, header: Header) -> str:
     """Return the pattern of the white space that only frames an answer."""
-    is_framed = writes_turns(config, tokenizer, header) or is_seq2seq(config.model_keys)
-    if is_framed or isinstance(config.task, GenerationTask) or Trait.STRIPPED_COMPLETIONS in config.traits:
-        return r"\A\s+|\s+\Z"
-    return r"\A (?=\S)"  # it joins a prompt and its answer
+    if is_seq2seq(config.model_keys) or isinstance(config.task, GenerationTask):
+        return ALL_SPACE
+    if Trait.STRIPPED_COMPLETIONS in config.traits:
+        return ALL_SPACE
+    return Encoder(config, tokenizer).turn_frame if writes_turns(config, tokenizer, header) else JOINING_SPACE
 
 
 def surplus_space(config: RunConfig, tokenizer: Any, header: Header) -> str:

@@ -92,7 +92,12 @@ class RewardTask(PromptTask):
     tool_timeout: float = key(
         60.0, "Seconds after which an episode whose tool or environment has not returned is given up.", gt=0
     )
-    max_new_tokens: int = key(64, "Most tokens of a completion, or of each turn of an episode.", fixed=True, ge=1)
+    max_new_tokens: int = key(
+        64,
+        "Most tokens of a completion, or of each turn of an episode. Default for a model that thinks: 2,048.",
+        fixed=True,
+        ge=1,
+    )
     stop: list[Annotated[str, Field(min_length=1)]] = key(
         [], "Texts that end a completion, besides the model's own end.", fixed=True
     )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import NamedTuple
 
+from zoray.generation import PAGE
 from zoray.schema import RunConfig
 from zoray.step.loading.shapes import (
     BYTES_PER_NUMBER,
@@ -183,13 +185,12 @@ def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
     rows = config.plan.rows * task.rows_per_example
     prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
     of_prompts = prompts * _cache_bytes(config, shapes)
-    of_rows = rows * task.sampled_tokens * _cache_bytes(config, shapes)
+    of_rows = rows * PAGE * math.ceil(task.sampled_tokens / PAGE) * _cache_bytes(config, shapes)
     is_packed = bool(quantized_bits(config.model_keys, shapes)) or config.trainable_rule.trains_scales
     can_merge = config.has_adapter and config.memory.rules.is_whole and not is_packed
     merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), BYTES_PER_NUMBER[config.dtype] == 4) else 0
-    of_layer = of_rows // max(1, len(blocks))  # a layer's keys are copied, to float32 or into more room
-    waiting = of_rows if getattr(task, "has_turns", False) else 0  # a copy of each row that waits for its next turn
-    generating = merged + waiting + max(of_layer, _drawing_bytes(rows, shapes))
+    of_layer = (of_rows + of_prompts * task.rows_per_example) // max(1, len(blocks))  # attention copies a layer's keys
+    generating = merged + max(of_layer, _drawing_bytes(rows, shapes))
     return of_prompts + of_rows + max(generating, prompts * _forward_bytes(config, shapes))
 
 

@@ -9,7 +9,6 @@ from zoray.schema import RunConfig
 from zoray.step.engines import make_engine
 from zoray.step.rollouts.judge import Judge
 from zoray.step.rollouts.player import Player
-from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.reward_function import EnvironmentReward, RewardFunction
 from zoray.step.rollouts.reward_model import RewardModel
 from zoray.step.rollouts.rewards import Rewarded
@@ -42,5 +41,5 @@ def reward_objective(config: RunConfig, task: Reward) -> Objective:
         what = f"Nothing scores the episodes: {keys.environment} has no method get_reward."
         raise ConfigError(what, where="task.environment", advice="add one, or name a function in task.reward")
     scoring = Scoring(scorers, config.reward_names, keys.temperature, config.has_adapter)
-    player = Player(task.generator, tools, make_engine(config).make_sampler(), TurnReader(config, task))
+    player = Player(task.generator, tools, make_engine(config).make_sampler(), task.parser)
     return Rewarded(player, scoring)

@@ -17,6 +17,7 @@ from zoray.data import DataConfig
 from zoray.data.chat.calls import CallParser
 from zoray.data.chat.completion import any_of
 from zoray.data.chat.messages import Chat
+from zoray.data.chat.parser import ReplyParser
 from zoray.data.chat.renderer import OTHER_TEMPLATE, Renderer, TemplateSource
 from zoray.data.chat.replies import between_turns
 from zoray.data.chat.turns import Message, Turn
@@ -27,7 +28,6 @@ from zoray.errors import ConfigError
 from zoray.generation.completion import Completion
 from zoray.model.forward.batch import Batch
 from zoray.schema.tasks.reward import RewardTask
-from zoray.step.rollouts.reading import TurnReader
 
 CUT = "\n[cut]"
 """What ends a reply that was too long."""
@@ -187,8 +187,8 @@ class Dialogue:
             self._prompts[observation] = tokens
         return self._prompts[observation]
 
-    def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:
-        """Return the message of a turn, or raise ValueError if it has a malformed call. See `TurnReader`."""
+    def message(self, reader: ReplyParser, turn: Completion, before: Sequence[int], opened: str) -> Message:
+        """Return the message of a turn, or raise ValueError if it has a malformed call."""
         return {"role": "assistant", "content": turn.text}
 
     def replies(self, turn: Completion, messages: Sequence[Message], room: int) -> Replies | None:
@@ -227,9 +227,9 @@ class _Chat(Dialogue):
         self._chat = chat
         self._renderer = dialogues.renderer(chat.options)
 
-    def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:
+    def message(self, reader: ReplyParser, turn: Completion, before: Sequence[int], opened: str) -> Message:
         if (parse := self._dialogues.parse) is None:
-            message = reader.message(turn, before)
+            message = reader.message(turn.tokens, before)
             if message and not message.get("tool_calls"):  # without tools nothing is a call, and `step` gets the turn
                 return message
             return super().message(reader, turn, before, opened)

@@ -6,13 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from zoray.data.chat.thoughts import Parts
+from zoray.data.chat.parser import Parts, ReplyParser
 from zoray.data.chat.turns import REASONING_KEYS
 from zoray.data.tasks.reward import Prompt, prompt_tokens, prompts_and_cells
 from zoray.generation.completion import Completion
 from zoray.generation.turns import Context
 from zoray.model.forward.batch import IGNORED, Batch
-from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.statistics import EpisodeSums
 
 
@@ -131,7 +130,7 @@ class EpisodeBatch:
         reader: What parses the turns, or None if they are taken as they are.
     """
 
-    def __init__(self, batch: Batch, reader: TurnReader | None = None, on_end: OnEnd | None = None) -> None:
+    def __init__(self, batch: Batch, reader: ReplyParser | None = None, on_end: OnEnd | None = None) -> None:
         self._reader = reader
         self._on_end = on_end
         rows = zip(prompt_tokens(batch), prompts_and_cells(batch), batch["examples"].tolist(), strict=True)
@@ -146,9 +145,10 @@ class EpisodeBatch:
             if self._reader is None:
                 episode.add_turn(turn)
             else:
-                episode.add_turn(turn, self._reader.parts(turn, self._reader.opened(episode.prompt, episode.question)))
+                opened = self._reader.opened(episode.prompt, episode.question)
+                episode.add_turn(turn, self._reader.parts_of(turn.tokens, opened))
                 if not isinstance(episode.question, str):
-                    episode.message = self._reader.message(turn, episode.prompt)
+                    episode.message = self._reader.message(turn.tokens, episode.prompt)
             self._report_end(row)
 
     def advance(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from torch import nn
 
+from zoray.data.chat.parser import ReplyParser
 from zoray.generation.completion import Completion
 from zoray.generation.generator import Generator
 from zoray.generation.turns import Turns
@@ -19,7 +20,6 @@ from zoray.model.replica import Replica
 from zoray.shards.process_group import processes_of
 from zoray.shards.sweeps import Sweeps
 from zoray.step.rollouts.episodes import Episode, EpisodeBatch, OnEnd
-from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.tool_loop import ToolLoop, Tools
 
 
@@ -46,7 +46,7 @@ class Player:
     generator: Generator
     tools: Tools | None = None
     sampler: Sampler | None = None
-    reader: TurnReader | None = None
+    reader: ReplyParser | None = None
 
     def play(
         self,

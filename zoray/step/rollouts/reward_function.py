@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Self
 
 from zoray.data.chat.messages import Chat
-from zoray.data.chat.references import REFERENCE_NAMES, reward_reference, without_thought
-from zoray.data.chat.thoughts import Parts, Thoughts
-from zoray.data.prompting import template_text
+from zoray.data.chat.parser import Parts
+from zoray.data.chat.references import REFERENCE_NAMES, reward_reference
 from zoray.data.source import Cells
 from zoray.data.tasks.reward import Reward, rows_of
 from zoray.errors import ConfigError
@@ -129,16 +128,16 @@ class RewardFunction(Scorer):
         names = [name for name in REFERENCE_NAMES if name in required and name not in task.columns]
         if not names:
             return
-        thoughts = Thoughts(task.tokenizer, template_text(config, task.tokenizer))
+        parser = task.parser
 
         def last_turn(chat: Chat) -> str:
             """Return a turn with calls as a reward gets the model's: its special tokens only mark a thought."""
             text = task.encoder.last_turn(chat)
-            return (thoughts.parts(text) or Parts("", thoughts.plain(text))).answer
+            return (parser.parts(text) or Parts("", parser.plain(text))).answer
 
         def read(cells: Cells) -> str | None:
             reference = reward_reference(task.settings.prompt, cells, "task.reward", last_turn)
-            return reference and without_thought(reference, thoughts)
+            return reference and parser.answer(reference)
 
         firsts = [task.batch([0]), task.eval_batch(0)] if task.eval_batches else [task.batch([0])]
         if all(read(rows_of(batch)[0][1]) is not None for batch in firsts):

@@ -26,7 +26,6 @@ from zoray.generation.turns import Context
 from zoray.model.forward.batch import Batch
 from zoray.step.rollouts.dialogue import Dialogues
 from zoray.step.rollouts.episodes import Episode, EpisodeBatch, OnEnd
-from zoray.step.rollouts.reading import TurnReader
 from zoray.step.rollouts.resets import Resets
 from zoray.user_code.host import Outcome, Request
 from zoray.user_code.toolbox import EnvironmentCopy
@@ -51,7 +50,7 @@ class Tools:
         self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout)
         settings.toolbox.check_columns(task.columns)
         self.dialogues = Dialogues(config, task.encoder)
-        self.reader = TurnReader(config, task)
+        self.reader = task.parser
         self.resets = Resets()
         self._warnings: set[str] = set()
         tokens = self.dialogues(task.batch([0]))[0].prompt("")
@@ -131,7 +130,7 @@ class ToolLoop(EpisodeBatch):
         episode = self.episodes[row]
         before = self.contexts[row].tokens
         opened = reader.opened(before, "" if episode.tokens else episode.question)
-        episode.add_turn(turn, reader.parts(turn, opened))
+        episode.add_turn(turn, reader.parts_of(turn.tokens, opened))
         episode.sums.turns += 1
         self._turns[row] = turn
         try:

@@ -146,6 +146,7 @@ VLLM = ["gpus_per_replica=2", "task.engine=vllm"]
         (["gpus_per_replica=1"], {"head": (0, 0), "a": (8, 2)}, 2, 1, 1, True),
         (["gpus_per_replica=1"], {"head": (8, 1), "a": (8, 0)}, 1, 1, 1, False),
         (["gpus_per_replica=1"], {"head": (0, 0), "a": (8, 0)}, 8, 1, 0, True),
+        (["gpus_per_replica=1", "memory.kind=streamed"], {"head": (0, 0), "a": (8, 2)}, 2, 1, 1, True),
         (VLLM, {"head": (0, 0), "a": (8, 4)}, 2, 1, 2, True),
         (VLLM, {"head": (0, 0), "a": (8, 1)}, 1, 1, 2, False),
     ],

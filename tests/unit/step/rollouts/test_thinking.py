@@ -16,9 +16,9 @@ from tests.support.thinking_functions import sample
 from zoray.data.chat.calls import CallParser
 from zoray.data.chat.completion import prompt_and_completion
 from zoray.data.chat.messages import prompt_chat
+from zoray.data.chat.parser import ReplyParser
 from zoray.data.chat.renderer import Renderer, TemplateSource
 from zoray.data.chat.template import ChatTemplate
-from zoray.data.chat.thoughts import Thoughts
 from zoray.errors import ConfigError
 
 pytestmark = pytest.mark.slow
@@ -105,7 +105,7 @@ def test_a_tokenizers_response_template_parses_completions(tmp_path):
 def test_a_prompt_may_begin_the_thought(tmp_path):
     task = recording(tmp_path, prompt="Go. <think>", chat=False)
     assert recorded(task, ["a</think> 42"], ["42"], end="")["answers"] == ["42", ""]
-    thoughts = Thoughts(CHAT_TOKENIZER, "")
+    thoughts = ReplyParser(CHAT_TOKENIZER, "")
     assert thoughts.opened_by("me", "<think>Let me") and not thoughts.opened_by("Use <think> tags.<|assistant|>")
 
 
