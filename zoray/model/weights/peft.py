@@ -8,9 +8,11 @@ experts would lose theirs.
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -62,9 +64,20 @@ def literal_names(model: Any) -> Iterator[None]:
     if misread_names(model):
         model.config.model_type = "custom"
     try:
-        yield
+        with _without_unused_bitsandbytes():
+            yield
     finally:
         model.config.model_type = model_type
+
+
+def _without_unused_bitsandbytes() -> AbstractContextManager[object]:
+    """Keep `peft` from importing it only to look for its layers. With torch's compiler, that takes over a second."""
+    stack = ExitStack()
+    if "bitsandbytes" not in sys.modules:
+        for module in filter(None, map(sys.modules.get, ("peft.tuners.lora.model", "peft.utils.quantization_utils"))):
+            for name in vars(module).keys() & {"is_bnb_available", "is_bnb_4bit_available"}:
+                stack.enter_context(patch.object(module, name, bool))
+    return stack
 
 
 def loadable_settings(model: Any, settings: Any) -> Any:
