@@ -21,6 +21,7 @@ import os
 import random
 import re
 import resource
+import secrets
 import subprocess
 import sys
 import time
@@ -30,7 +31,7 @@ from contextlib import ExitStack, chdir, contextmanager
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import psutil
 import torch
@@ -41,6 +42,8 @@ from benchmarks.support.figures import Figure, compared, record
 from benchmarks.support.inference_peer import NEW_TOKENS, WORDS, Peer, Rows
 
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+
+_KEY = secrets.token_hex(8)
 
 _LEAST_SECONDS = sized(1.0, 0.0)
 """A call is repeated until its peer has taken this long."""
@@ -155,7 +158,8 @@ def server(run: str, route: str) -> Iterator[Callable[[Any], bytes]]:
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as process:
         try:
             address = next(found[0] for line in process.stdout or () if (found := re.search(r"http://[\d.:]+", line)))
-            yield lambda body: urlopen(address + route, json.dumps(body).encode()).read()
+            headers = {"Authorization": f"Bearer {_KEY}"}
+            yield lambda body: urlopen(Request(address + route, json.dumps(body).encode(), headers)).read()
         finally:
             process.terminate()
 
@@ -248,6 +252,7 @@ def main() -> None:
     data = arguments.data.resolve()
     arguments.folder.mkdir(exist_ok=True)
     os.environ.update(OMP_NUM_THREADS="1", MKL_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", PYTHONPATH=str(ROOT))
+    os.environ["ZORAY_API_KEY"] = _KEY
     torch.set_num_threads(1)
     peers = cache(Peer)
     for name in arguments.uses:

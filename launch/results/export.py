@@ -14,6 +14,7 @@ from safetensors import SafetensorError
 from launch.policy import policy_of
 from launch.results import card, stored
 from launch.results.base_weights import check_base_weights, scratch_folder
+from launch.results.held import held_step
 from launch.stored.code import replaying
 from launch.terminal.console import plain_console
 from launch.terminal.outcome import step_to_load
@@ -76,15 +77,32 @@ def _export(
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = files.expanded(to)
     folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides, salvages=True)
-    step = step_to_load(folder, config, ledger.next_step, step, ledger.floor)
-    stored.require_step(ledger, step)
+    asked = step
+
+    def choose(ledger: Ledger) -> int | None:
+        return step_to_load(folder, config, ledger.next_step, asked, ledger.floor)
+
+    with held_step(folder, config, ledger, choose) as (held, step):
+        _write(folder, config, held, step, to, adapter, overrides, check_base, trust)
+
+
+def _write(
+    folder: RunFolder,
+    config: RunConfig,
+    ledger: Ledger,
+    goal: int,
+    to: str,
+    adapter: bool,
+    overrides: Sequence[str],
+    check_base: bool,
+    trust: bool,
+) -> None:
     _require_exportable(config, folder.name, adapter)
     try:
         _require_new(to)
         stored.require_model(config)
         tokenizer = load_tokenizer(config.model_keys)
         header = card.completed_header(folder, config, ledger, tokenizer, trust)
-        goal = ledger.next_step if step is None else step
         usage = card.usage_of(folder, config, header, tokenizer, goal)
         proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
         has_base = proven is None
@@ -117,7 +135,10 @@ def _export(
                 (staging / "prompt.txt").write_text(
                     _with_own_mask(header["prompt"], config, tokenizer), encoding="utf-8"
                 )
-    except (OSError, SafetensorError) as error:
+    except Exception as error:
+        # The library `tokenizers` raises a plain `Exception` for a full disk.
+        if not (isinstance(error, OSError | SafetensorError) or "(os error " in str(error)):
+            raise
         advice = getattr(error, "advice", "name a folder with room for the model")
         raise RunError(f"The model cannot be written: {error}.", where="--to", advice=advice) from error
     for change in changes:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
+from typing import Annotated, Any
 
 from aiohttp import web
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, FailFast, ValidationError
 
 from actors.replica.yielding import serving_request
 from launch.serving.batcher import Job
@@ -22,7 +22,7 @@ from zoray.inference.forms import Form
 class _Request(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
-    input: str | dict[str, Any] | list[str | tuple[str, str] | dict[str, Any]]
+    input: str | dict[str, Any] | Annotated[list[str | tuple[str, str] | dict[str, Any]], FailFast()]
     model: str | None = None
 
 
@@ -39,7 +39,8 @@ class ServedClassifier(Served):
         """Reply to `POST /classify`."""
         body = await request.read()
         with serving_request(self.genesis):
-            job, model = await asyncio.to_thread(self._submit, body)
+            job, model = await asyncio.to_thread(self._job, body)
+            self._batcher.submit(job)
             try:
                 await asyncio.shield(asyncio.wrap_future(job.outcome))
             finally:
@@ -48,9 +49,10 @@ class ServedClassifier(Served):
 
     def classify(self, body: bytes) -> dict[str, Any]:
         """Return the labels of each input of a request, and the probability of each class."""
-        return self._reply_of(*self._submit(body))
+        job, model = self._job(body)
+        return self._reply_of(self._batcher.submit(job), model)
 
-    def _submit(self, body: bytes) -> tuple[Job, str | None]:
+    def _job(self, body: bytes) -> tuple[Job, str | None]:
         try:
             request = _Request.model_validate_json(body)
         except ValidationError as error:
@@ -59,7 +61,7 @@ class ServedClassifier(Served):
         rows = [(cells, f"input {index}") for index, given in enumerate(inputs) if (cells := self._cells(given))]
         if not inputs or len(rows) < len(inputs):
             raise RequestError(f"The input is {json.dumps(request.input):.60}. {self._advice}", "input")
-        return self._batcher.submit(Job(rows=rows)), request.model
+        return Job(rows=rows), request.model
 
     def _reply_of(self, job: Job, model: str | None) -> dict[str, Any]:
         predictions = job.outcome.result()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from zoray.data.chat.messages import Chat, prompt_chat
 from zoray.data.chat.parser import ReplyParser
 from zoray.data.chat.turns import Message
 from zoray.data.prompting import template_text
+from zoray.data.tokens import max_characters
 from zoray.errors import ConfigError, DataError, ModelError
 from zoray.generation.completion import Generation, Sampling
 from zoray.inference.engine import Engine
@@ -66,6 +68,7 @@ class Prompts:
         if not given:
             raise RequestError(f"`{name}` is empty.", name)
         if request.chat:
+            self._require_short(json.dumps([request.messages, request.tools], ensure_ascii=False), name)
             return [self._of_chat(request)]
         prompts = [given] if isinstance(given, str) or isinstance(given[0], int) else given
         if len(prompts) * request.n > MAX_CHOICES:
@@ -111,6 +114,7 @@ class Prompts:
     def _of_plain(self, prompt: str | list[int], max_tokens: int | None) -> Prompt:
         if not isinstance(prompt, str):
             return self._checked(prompt, max_tokens, "prompt")
+        self._require_short(prompt, "prompt")
         checked = self._checked(self._prompter.of_text(prompt), max_tokens, "prompt")
         return replace(checked, lead=self._prompter.lead(prompt, checked.tokens))
 
@@ -135,6 +139,13 @@ class Prompts:
             return self._prompter.encoder.template.call_parser(chat, given)
         except (ConfigError, DataError, ModelError) as error:
             raise RequestError(error.what, "tools") from error
+
+    def _require_short(self, text: str, name: str) -> None:
+        """Refuse a text that cannot fit, before its tokens take hundreds of times its memory."""
+        context = self._engine.network.context
+        if len(text) > max_characters(context):
+            what = f"The model's maximum context length is {context} tokens; `{name}` has {len(text):,} characters."
+            raise RequestError(what, name, "context_length_exceeded")
 
     def _checked(self, tokens: list[int], max_tokens: int | None, name: str) -> Prompt:
         network = self._engine.network

@@ -32,7 +32,9 @@ class Reply:
         turns: For each choice, what divides it into the fields of a message; None for plain text.
     """
 
-    def __init__(self, request: Request, version: str, prompt_tokens: int, turns: Sequence[TurnFields | None]) -> None:
+    def __init__(
+        self, request: Request, version: str, prompt_tokens: int, turns: Sequence[TurnFields | None] = ()
+    ) -> None:
         self._turns = turns
         self._texts = defaultdict[int, str](str)
         self._request = request
@@ -55,7 +57,7 @@ class Reply:
 
     def _fields(self, delta: Delta, text: str) -> dict[str, Any]:
         """Return what a choice gains. `text` is all of it that has not been sent."""
-        turn = self._turns[delta.choice]
+        turn = self._turns[delta.choice] if self._turns else None
         if turn is None:
             return {"content": text} if text else {}
         return turn.new(self._texts[delta.choice], is_whole=bool(delta.finish_reason))
@@ -73,14 +75,18 @@ class Reply:
 
     def _streamed(self, deltas: Iterable[Delta]) -> Iterator[bytes]:
         head = {**self._head, "object": "chat.completion.chunk" if self._request.chat else "text_completion"}
-        begun = set[int]()
+        begun = 0
         for delta in deltas:
             fields = self._fields(delta, delta.text)
             if not fields and not delta.finish_reason:
                 yield b""
                 continue
-            role = {} if delta.choice in begun else {"role": "assistant"}
-            begun.add(delta.choice)
+            # OpenAI's client needs the choices of a chat to begin in their order.
+            for choice in range(begun, delta.choice) if self._request.chat else ():
+                first = self._choice(Delta(choice, ""), "delta", {"role": "assistant", "content": ""})
+                yield event({**head, "choices": [first]})
+            role = {"role": "assistant"} if delta.choice >= begun else {}
+            begun = max(begun, delta.choice + 1)
             yield event({**head, "choices": [self._choice(delta, "delta", {**role, "content": "", **fields})]})
         if self._request.stream_options.include_usage:
             yield event({**head, "choices": [], "usage": self._usage()})

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, FailFast, Field, ValidationError
 
 MAX_CHOICES = 128
 
@@ -21,16 +21,16 @@ _ONLY_DEFAULT: dict[str, Any] = {
     "modalities": ["text"],
     "presence_penalty": 0,
     "response_format": {"type": "text"},
-    "service_tier": "auto",
     "store": False,
     "suffix": "",
-    "parallel_tool_calls": True,
     "top_logprobs": 0,
 }
 """Parameters that are not supported, each with the value that asks for nothing. Many clients send these."""
 
-_NOTES = ("metadata", "prompt_cache_key", "safety_identifier", "user")
-"""Parameters that identify the caller, and have no effect on a reply."""
+_NOTES = ("metadata", "prompt_cache_key", "safety_identifier", "service_tier", "user")
+"""Parameters that identify the caller or its contract, and have no effect on a reply."""
+
+_MOST_MESSAGES = 2048
 
 
 class RequestError(ValueError):
@@ -55,8 +55,13 @@ class StreamOptions(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     include_usage: bool | None = None
+    include_obfuscation: Literal[False] | None = None
 
 
+# Without `FailFast`, each wrong element would get an error of its own, for each kind of list.
+_Texts = Annotated[list[str], FailFast()]
+_Tokens = Annotated[list[int], FailFast()]
+_Objects = Annotated[list[dict[str, Any]], FailFast(), Field(max_length=_MOST_MESSAGES)]
 _Stop = Annotated[str, Field(min_length=1, max_length=1000)]
 
 
@@ -66,10 +71,11 @@ class Request(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
     model: str = ""
-    prompt: str | list[str] | list[int] | list[list[int]] | None = None
-    messages: list[dict[str, Any]] | None = None
+    prompt: str | _Texts | _Tokens | Annotated[list[_Tokens], FailFast()] | None = None
+    messages: _Objects | None = None
     chat_template_kwargs: dict[str, Any] = {}
-    tools: list[dict[str, Any]] = []
+    tools: _Objects = []
+    parallel_tool_calls: bool = True
     tool_choice: Literal["auto", "none"] = "auto"
     max_tokens: int | None = Field(default=None, ge=0)
     max_completion_tokens: int | None = Field(default=None, ge=0)
@@ -77,7 +83,7 @@ class Request(BaseModel):
     top_p: float = Field(default=1.0, ge=0, le=1)
     n: int = Field(default=1, ge=1, le=MAX_CHOICES)
     seed: int | None = None
-    stop: _Stop | list[_Stop] = []
+    stop: _Stop | Annotated[list[_Stop], FailFast(), Field(max_length=64)] = []
     stream: bool = False
     stream_options: StreamOptions = StreamOptions()
 
@@ -116,6 +122,9 @@ def parse(body: Mapping[str, Any]) -> Request:
         raise RequestError(what, "chat_template_kwargs")
     if request.tools and not request.chat:
         raise RequestError("`tools` needs `messages`: a `prompt` has no template.", "tools")
+    if request.tools and not request.parallel_tool_calls:
+        what = "`parallel_tool_calls: false` is not supported: the model decides how many tools it calls."
+        raise RequestError(what, "parallel_tool_calls", "unsupported_parameter")
     return request
 
 

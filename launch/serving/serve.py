@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import socket
 from collections.abc import Sequence
@@ -19,6 +20,7 @@ from aiohttp.typedefs import Handler
 
 from actors.replica.yielding import serving_request
 from launch.serving.classify import ServedClassifier
+from launch.serving.guard import KEY_VARIABLE, api_key, guard
 from launch.serving.replies import EVENTS, error_reply, event, model_card
 from launch.serving.request import RequestError
 from launch.serving.served import Pieces, Served, VllmServedModel
@@ -69,13 +71,18 @@ async def _serve(served: Served, host: str, listener: socket.socket) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     route = "/v1" if served.generates else "/classify"
-    runner = web.AppRunner(application(served), access_log=None, shutdown_timeout=1.0)
+    key = api_key()
+    # A handler is canceled when its client leaves, and with it the work.
+    app = application(served, key, host)
+    runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0, handler_cancellation=True)
     await runner.setup()
     following = asyncio.create_task(_follow(served))
     following.add_done_callback(lambda _: stopped.set())
     try:
         await web.SockSite(runner, listener).start()
         address = f"[{host}]" if ":" in host else host
+        if KEY_VARIABLE not in os.environ:
+            plain_console().print(f"API key: {key}")
         plain_console().print(f"{served.version}: http://{address}:{listener.getsockname()[1]}{route} (Ctrl-C ends it)")
         await stopped.wait()
     finally:
@@ -98,8 +105,8 @@ async def _follow(served: Served) -> None:
                 plain_console().print(f"warning: {served.version} stays, because the ledger cannot be read: {error}")
 
 
-def application(served: Served) -> web.Application:
-    """Return the server of a model."""
+def application(served: Served, key: str, host: str) -> web.Application:
+    """Return the server of a model. An empty key lets everybody in."""
 
     async def models(_: web.Request) -> web.Response:
         return web.json_response({"object": "list", "data": [model_card(served.name)]})
@@ -115,7 +122,7 @@ def application(served: Served) -> web.Application:
         with serving_request(served.genesis):
             return await _complete(served, request, body)
 
-    app = web.Application(middlewares=[_errors_as_json], client_max_size=_MAX_REQUEST_BYTES)
+    app = web.Application(middlewares=[_errors_as_json, guard(key, host)], client_max_size=_MAX_REQUEST_BYTES)
     app.router.add_get("/v1/models", models)
     if isinstance(served, ServedClassifier):
         app.router.add_post("/classify", served.handle)
@@ -152,16 +159,14 @@ def read_body(path: str, content: bytes) -> dict[str, Any]:
 
 
 async def _complete(served: Served, request: web.Request, body: dict[str, Any]) -> web.StreamResponse:
-    loop = asyncio.get_running_loop()
     # A thread of its own: in a shared pool, waiting requests would take the threads of the one that is being served.
     thread = ThreadPoolExecutor(max_workers=1)
+    answered = thread.submit(served.answer, body)
     try:
-        content_type, pieces = await loop.run_in_executor(thread, served.answer, body)
-        try:
-            return await _send(request, content_type, pieces, thread)
-        finally:
-            thread.submit(pieces.close)
+        content_type, pieces = await asyncio.wrap_future(answered)
+        return await _send(request, content_type, pieces, thread)
     finally:
+        thread.submit(lambda: answered.result()[1].close())
         thread.shutdown(wait=False)  # waiting would block the event loop
 
 

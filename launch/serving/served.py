@@ -13,7 +13,8 @@ from typing import Any
 from httpx2 import Response
 
 from launch.results.card import completed_header
-from launch.results.stored import open_run, restore
+from launch.results.held import held_step
+from launch.results.stored import advance, base_replica, open_run, replica_without_base, restore
 from launch.serving.batcher import Batcher, Job
 from launch.serving.generation import Prompt, Prompts
 from launch.serving.replies import EVENTS, JSON, Reply
@@ -67,15 +68,23 @@ class Served:
         if not (self.generates or self.classifies):
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
-        end = ledger.next_step
-        is_finished = progress_at(end, pace_before(ledger)) >= config.max_steps
-        is_finished |= self._folder.read_state().get("state") == "numerics"  # `step_to_load` refuses it
-        self._fixed_step = step_to_load(self._folder, config, end, None, ledger.floor) if is_finished else None
-        self._replica = restore(self._folder, config, ledger, self._fixed_step)
+        self._config = config
+        self._fixed_step: int | None = None
+        self._was_stopped = False
+
+        def choose(ledger: Ledger) -> int | None:
+            is_finished = progress_at(ledger.next_step, pace_before(ledger)) >= config.max_steps
+            self._was_stopped = is_finished or self._has_stopped()
+            if self._was_stopped:
+                self._fixed_step = step_to_load(self._folder, config, ledger.next_step, None, ledger.floor)
+            return self._fixed_step
+
+        with held_step(self._folder, config, ledger, choose) as (held, step):
+            self._replica = restore(self._folder, config, held, step)
+            self._head = held.hash_before(step) if step >= held.first_step else b""
         self.name = self._folder.name
         self.genesis = ledger.genesis
         self.model: Any = self._replica.model
-        self._head = ledger.hash_before(self._replica.step) if self._replica.step >= ledger.first_step else b""
         self._prompting = prompting_of(ledger.header) or Prompting(stop_tokens=[], chat_template_kwargs={})
         self._start(config, ledger)
 
@@ -101,7 +110,13 @@ class Served:
         Raises:
             ZorayError: The ledger is damaged, or has lost commits that the model has.
         """
+        has_stopped = self._has_stopped()  # before the ledger is read, which is then whole
         with open_ledger(self._folder) as ledger:
+            if has_stopped and not self._was_stopped:
+                self._go_to_best(ledger)
+            self._was_stopped = has_stopped or (self._was_stopped and not self._folder.store.in_progress())
+            if not self._was_stopped:
+                self._fixed_step = None
             if self._replica.step < ledger.first_step:  # the run is compacted
                 if self._fixed_step is not None:
                     return
@@ -114,6 +129,26 @@ class Served:
             for commits in ledger.chunks(step, self._fixed_step):
                 self._change(partial(self._replica.apply, commits))
                 self._head = commits[-1].hash
+
+    def _has_stopped(self) -> bool:
+        state = self._folder.read_state().get("state")
+        return state in ("done", "stopped", "numerics") and not self._folder.store.in_progress()
+
+    def _go_to_best(self, ledger: Ledger) -> None:
+        """Take the step that an export takes, of a run that has stopped meanwhile.
+
+        Raises:
+            NumericsError: The run is not good to use.
+        """
+        best = self._fixed_step = step_to_load(self._folder, self._config, ledger.next_step, None, ledger.floor)
+        if best is None or best >= self._replica.step:
+            return
+        other = replica_without_base(self._folder, self._config, ledger)
+        other = other or base_replica(self._folder, self._config, ledger)
+        advance(other, self._folder, self._config, ledger, best)
+        trained = {shard.spec.name: shard.values for shard in other.shards()}
+        self._change(lambda: self._replica.load(lambda spec, *at: trained[spec.name][slice(*at)], best, other.moments))
+        self._head = ledger.hash_before(best) if best >= ledger.first_step else b""
 
     def answer(self, request: Mapping[str, Any]) -> tuple[str, Pieces]:
         """Return the content type and the pieces of the reply: completions, or chat completions for `messages`."""

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 def complete(port):
     body = json.dumps({"model": "far", "prompt": "the", "max_tokens": 2}).encode()
-    request = Request(f"http://127.0.0.1:{port}/v1/completions", body, {"Content-Type": "application/json"})
+    request = Request(f"http://127.0.0.1:{port}/v1/completions", body, {"Authorization": "Bearer own"})
     with urlopen(request, timeout=TIMEOUT) as reply:
         return json.load(reply)
 
@@ -35,6 +35,7 @@ def test_a_submitted_run_is_scaled_watched_served_and_stopped_through_its_bucket
     until(lambda: any(row["replicas"] == 2 for row in RunFolder(address).scan("steps")), "a step of two replicas")
 
     port = free_port()
+    cluster.env["ZORAY_API_KEY"] = "own"
     serve = cluster.start("serve", address, f"--port={port}")
     until(lambda: serve.poll() is not None or f":{port}" in cluster.output("serve"), "the server")
     assert serve.poll() is None, cluster.output("serve")

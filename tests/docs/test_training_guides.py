@@ -81,9 +81,10 @@ def ask_the_server(serve: tuple[str, str], curl: tuple[str, str], folder: Path) 
     with start(folder, *shlex.split(serve[0])[1:], "--port", "0") as server:
         try:
             started = read_until(server, "first@")
-            check_output(serve[1], started)
+            (key,) = re.findall(r"API key: (\w+)", started)
+            check_output(re.sub(r"(?<=API key: )\w+", key, serve[1]), started)
             (address,) = re.findall(r"127\.0\.0\.1:\d+", started)
-            printed = shell(curl[0].replace("127.0.0.1:8000", address), folder)
+            printed = shell(curl[0].replace("127.0.0.1:8000", address).replace("$KEY", key), folder)
         finally:
             server.send_signal(signal.SIGINT)
     check_output(curl[1], printed)

@@ -13,9 +13,9 @@ from launch.serving.serve import Served, application
 
 
 @contextmanager
-def address_of(served: Served) -> Iterator[str]:
+def address_of(served: Served, key: str = "") -> Iterator[str]:
     loop = asyncio.new_event_loop()
-    runner = web.AppRunner(application(served))
+    runner = web.AppRunner(application(served, key, "127.0.0.1"), handler_cancellation=True)
     loop.run_until_complete(runner.setup())
     loop.run_until_complete(web.TCPSite(runner, "127.0.0.1", 0).start())
     thread = threading.Thread(target=loop.run_forever, daemon=True)

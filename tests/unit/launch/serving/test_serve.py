@@ -51,8 +51,8 @@ class Growing:
                 ledger.append(commit)
 
 
-def ask(url: str, **body: Any) -> Any:
-    with urlopen(Request(url, json.dumps(body).encode()), timeout=60) as answer:
+def ask(url: str, headers: Any = (), **body: Any) -> Any:
+    with urlopen(Request(url, json.dumps(body).encode(), dict(headers)), timeout=60) as answer:
         content = answer.read()
         return content.decode() if "event-stream" in answer.headers["Content-Type"] else json.loads(content)
 
@@ -73,15 +73,21 @@ def test_completions_come_from_the_newest_weights(tmp_path: Path, estimator: str
 
 
 @pytest.mark.slow
-def test_the_command_follows_a_run(tmp_path: Path) -> None:
+def test_the_command_needs_its_key_and_follows_a_run(tmp_path: Path) -> None:
     run = Growing(build_run(tmp_path, max_steps=STEPS, learning_rate=1.0))
     moved = shutil.move(run.built.config.model, tmp_path / "moved")
     words = ["serve", "tiny", f"model={moved}", "--port", "0", "--output-dir", run.built.output_dir]
     with subprocess.Popen([*ZORAY, *words], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
+        key = next(match[1] for line in process.stdout if (match := re.search(r"key: (\w+)", line)))
         url = next(match[0] for line in process.stdout if (match := re.search(r"http\S+", line)))
+        right = {"Authorization": f"Bearer {key}"}
+        for headers, status in (({}, 401), ({"Authorization": "Bearer a"}, 401), (right | {"Host": "a.example"}, 403)):
+            with pytest.raises(HTTPError) as raised:
+                ask(f"{url}/completions", headers, **ASKED)
+            assert raised.value.code == status
         run.finish()
-        while ask(f"{url}/completions", **ASKED)["model"] != f"tiny@{STEPS}":
+        while ask(f"{url}/completions", right, **ASKED)["model"] != f"tiny@{STEPS}":
             time.sleep(0.1)
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
