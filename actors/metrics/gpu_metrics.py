@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 import re
 from collections.abc import Collection
+from functools import cache
 from typing import NamedTuple
 
 import aiohttp
 import ray
 from prometheus_client.parser import text_string_to_metric_families
 from ray.exceptions import RayError
+
+from zoray.system.ray_token import find_token
 
 _GAUGES = {
     "ray_node_gpus_utilization": ("gpu_utilization_ratio", 0.01),  # percent
@@ -37,7 +42,10 @@ async def read_gpus(nodes: Collection[str]) -> list[GpuReading]:
         machines = [machine for machine in await asyncio.to_thread(ray.nodes) if machine["NodeID"] in nodes]
     except RayError:
         return []
-    async with aiohttp.ClientSession(timeout=_TIMEOUT) as session:
+    # Within a cluster the variable is set if it has authentication.
+    token = find_token() if os.environ.get("RAY_AUTH_MODE", "").lower() == "token" else ""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    async with aiohttp.ClientSession(timeout=_TIMEOUT, headers=headers) as session:
         reads = (
             _read(session, machine["NodeManagerHostname"], machine["NodeManagerAddress"], machine["MetricsExportPort"])
             for machine in machines
@@ -49,6 +57,8 @@ async def _read(session: aiohttp.ClientSession, host: str, address: str, port: i
     server = f"[{address}]" if ":" in address else address
     try:
         async with session.get(f"http://{server}:{port}/metrics") as reply:
+            if reply.status in (401, 403):
+                _warn_of_refusal()
             lines = _LINES.findall(await reply.text())  # parsing all of Ray's series would hold up the steps
         samples = [sample for family in text_string_to_metric_families("".join(lines)) for sample in family.samples]
     except (aiohttp.ClientError, TimeoutError, ValueError):
@@ -58,3 +68,8 @@ async def _read(session: aiohttp.ClientSession, host: str, address: str, port: i
         gauge, factor = _GAUGES[sample.name]
         readings.append(GpuReading(gauge, host, sample.labels.get("GpuIndex", ""), factor * sample.value))
     return readings
+
+
+@cache
+def _warn_of_refusal() -> None:
+    logging.getLogger("zoray").warning("the panels of GPUs stay empty: Ray's metrics refuse the cluster's token")

@@ -8,10 +8,10 @@ import re
 import ssl
 from contextlib import suppress
 from ipaddress import ip_address
-from pathlib import Path
 from urllib.request import proxy_bypass
 
 from zoray.errors import ConfigError
+from zoray.system.ray_token import find_token
 
 
 def find_headers() -> dict[str, str]:
@@ -25,21 +25,13 @@ def find_headers() -> dict[str, str]:
         raise ConfigError(what, where="RAY_JOB_HEADERS", advice="""write it as '{"NAME": "VALUE"}'""")
     given = set(map(str.lower, headers))
     name = "X-Ray-Authorization" if "authorization" in given else "Authorization"
-    if name.lower() not in given and (token := _find_token()):
+    if name.lower() not in given and (token := find_token()):
         headers[name] = f"Bearer {token}"
     return {name: value.strip() for name, value in headers.items()}
 
 
 def _is_header(name: str, value: object) -> bool:
     return isinstance(value, str) and bool(re.fullmatch(r"[!-9;-~]+", name) and re.fullmatch(r"[\t -\xff]*", value))
-
-
-def _find_token() -> str:
-    """Return Ray's token, from where Ray's own client takes it. It is empty if there is none."""
-    if token := os.environ.get("RAY_AUTH_TOKEN"):
-        return token
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", "~/.ray/auth_token")).expanduser()
-    return path.read_text().strip() if path.is_file() else ""
 
 
 def trusted_certificates() -> str | bool:

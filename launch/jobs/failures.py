@@ -88,8 +88,8 @@ def _what_and_advice(error: Exception, address: str, headers: dict[str, str], ha
         more = "The proxy must remove the header Authorization, which Ray would take for the token"
         return (
             f"The cluster refuses {'this token or login' if headers else 'requests without a token'}.",
-            "set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head. "
-            + (more if has_login else _HEADERS_ADVICE),
+            "set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head, or RAY_AUTH_MODE=disabled if the "
+            "cluster has no authentication. " + (more if has_login else _HEADERS_ADVICE),
         )
     if _is_of_certificate(error):
         return (

@@ -10,7 +10,6 @@ import atexit
 import io
 import json
 import os
-import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack, redirect_stdout
 from functools import partial
@@ -24,7 +23,7 @@ from launch.stored.code import replaying, stored_keys
 from launch.terminal.console import plain_console, size
 from zoray.errors import ConfigError, NumericsError, RunError, ZorayError
 from zoray.run.folder import RunFolder
-from zoray.system.files import cache_root, is_uri, make_folder
+from zoray.system.files import is_uri, scratch_folder
 from zoray.upload_names import UPLOAD
 
 _exports = ExitStack()
@@ -38,8 +37,7 @@ def take_parent(keys: Mapping[str, Any]) -> dict[str, Any]:
         ConfigError: There is no such run, or a run cannot begin from it. `where` is the key.
     """
     try:
-        make_folder(cache_root())
-        scratch = _exports.enter_context(tempfile.TemporaryDirectory(prefix="parent-", dir=cache_root()))
+        scratch = _exports.enter_context(scratch_folder())
     except OSError as error:
         what = f"There is no place for the model of {keys['from_run']}: {error}."
         raise ConfigError(what, where="from_run", advice="Set ZORAY_CACHE to a folder with room for it.") from error

@@ -163,6 +163,7 @@ def _replies(job: _Job, lender: Any, tasks: list[tuple[int, int]], room: Room) -
     context = DataContext.get_current()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
+    context.execution_no_progress_timeout_s = -1  # a task may be a whole evaluation
     size = min(room.processes, len(tasks))
     dataset: Any = from_items([{"start": start, "stop": stop} for start, stop in tasks], override_num_blocks=len(tasks))
     dataset = dataset.map_batches(

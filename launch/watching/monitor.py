@@ -33,6 +33,8 @@ from zoray.system.files import local_or
 SHIPPED = Path(__file__).with_name("monitoring")
 """The rules and dashboards: k8s/monitoring of a checkout, a copy of it in an installed package."""
 
+_UNUSED_APPS = ("lokiexplore", "pyroscope", "exploretraces", "metricsdrilldown")
+
 _PACKAGED_PLUGINS = "/var/lib/grafana/plugins-bundled"
 """Where the deb and rpm packages move the bundled plugins. From Grafana 13.2 on, Prometheus' data source is one."""
 
@@ -236,6 +238,11 @@ def grafana_settings(folder: Path, port: int) -> dict[str, str]:
         "GF_PATHS_PLUGINS": str(folder / "grafana" / "plugins"),
         # An update unloads a bundled plugin before it finds that it may not replace it.
         "GF_PLUGINS_PREINSTALL_AUTO_UPDATE": "false",
+        # Otherwise Grafana reports its use, and downloads apps that no dashboard needs.
+        "GF_ANALYTICS_REPORTING_ENABLED": "false",
+        "GF_ANALYTICS_CHECK_FOR_UPDATES": "false",
+        "GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES": "false",
+        "GF_PLUGINS_DISABLE_PLUGINS": ",".join(f"grafana-{name}-app" for name in _UNUSED_APPS),
         "GF_PATHS_PROVISIONING": str(folder / "provisioning"),
         "GF_PATHS_DATA": str(folder / "grafana"),
         "GF_PATHS_LOGS": str(folder / "grafana"),

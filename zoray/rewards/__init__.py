@@ -31,6 +31,7 @@ from typing import Any
 
 from zoray.rewards.answer_words import split_words, words_f1
 from zoray.rewards.judge import llm_judge as llm_judge
+from zoray.system.cpus import logical_cpus
 from zoray.system.sandbox import sandboxed_python
 
 # Stored runs know this module by `_REWARDS_DIGEST` in `zoray.user_code.functions`. So a function that scores
@@ -70,7 +71,7 @@ result.write(f"passed {{passed}}")
 """
 """Runs the code of a completion, then each assertion."""
 
-_program_slots = asyncio.Semaphore(os.cpu_count() or 1)
+_program_slots = asyncio.Semaphore(logical_cpus())
 """More programs than CPUs would slow each other down, and correct ones would exceed their time."""
 
 

@@ -209,7 +209,8 @@ def import_deepspeed() -> None:
         raise ResourceError(what, where="torch.distributed", advice=advice)
     # DeepSpeed reads these when it is imported.
     os.environ.setdefault("DS_ACCELERATOR", "cuda" if "nccl" in distributed.get_backend() else "cpu")
-    os.environ.setdefault("LOCAL_RANK", str(torch.cuda.current_device() if torch.cuda.is_available() else 0))
+    # It moves this process to that GPU, and Slurm may have given all shards the same value.
+    os.environ["LOCAL_RANK"] = str(torch.cuda.current_device() if torch.cuda.is_available() else 0)
     try:
         import deepspeed
     except ImportError as error:

@@ -29,7 +29,7 @@ _FIRST_DRIVERS = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA."""
 
 _OLDER_TORCH = (
-    "install torch for CUDA 12 from https://download.pytorch.org/whl/cu126 "
+    "install torch 2.13 for CUDA 12 from https://download.pytorch.org/whl/cu126 "
     "(for the image, give that address as --build-arg TORCH_INDEX=...)"
 )
 

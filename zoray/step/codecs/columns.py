@@ -7,11 +7,10 @@ summed, and a rotation becomes two products with small matrices. The work is cut
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
@@ -32,6 +31,7 @@ from zoray.step.codecs.rounding import (
 )
 from zoray.step.codecs.signal import ordered_sum
 from zoray.step.records import EncodedGradient
+from zoray.system.cpus import logical_cpus
 
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
@@ -75,6 +75,9 @@ class Encoded(NamedTuple):
     squares: Floats
 
 
+_cpus = cache(logical_cpus)
+
+
 def cut(count: int, size: int) -> list[slice]:
     """Return consecutive slices of at most `size` elements, which cover `count` elements."""
     return [slice(start, min(start + size, count)) for start in range(0, count, size)]
@@ -84,7 +87,7 @@ def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[
     """Return a function's value for each item. Items are independent, so the number of threads changes no bit."""
     if len(items) < 2:
         return list(map(function, items))
-    count = min(_MOST_THREADS, os.cpu_count() or 1)
+    count = min(_MOST_THREADS, _cpus())
     # NumPy copies operands whose rows are shorter than its buffer.
     with ThreadPoolExecutor(count, initializer=partial(np.setbufsize, 256)) as threads:
         return list(threads.map(function, items))
