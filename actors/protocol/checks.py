@@ -39,7 +39,7 @@ from actors.protocol.disputes import (
     note_witnesses,
 )
 from actors.protocol.guests import trusted
-from actors.protocol.messages import Action, Finish, Item, Warn
+from actors.protocol.messages import Action, Finish, Item
 from actors.protocol.pairing import (
     ask_another,
     authors,
@@ -79,7 +79,7 @@ _KEPT_DEPARTED = 1024
 """Number of ended replicas whose unchecked work is remembered, in case their machine turns out to be faulty."""
 
 _RARELY = 20
-"""Fewest checks between two convictions by bits alone. If bits differ more often, honest machines are the cause."""
+"""Fewest checks between two convictions by bits alone. If bits differ more often, the kernels may be the cause."""
 
 
 class _Agreements(NamedTuple):
@@ -255,7 +255,7 @@ def _judge_deferred(state: State, now: float, actions: list[Action]) -> bool:
         del state.deferred[name]
         state.count("checks")
         if not _agree(state, compared[item], *votes):
-            state.contested[item] = () if compared[item].close else tuple(voters(votes))
+            _contest(state, item, compared[item], votes)
             state.checked = True
             state.due |= set(voters(votes))
         elif _is_telling(state, *votes):
@@ -286,15 +286,14 @@ def _settle(
     pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
     right = max((pair for pair in pairs if agree(*pair)), key=lambda pair: _are_alike(state, *pair), default=None)
     if right is None:
-        if any(frozenset(voters(pair)) not in agreements.close for pair in combinations(votes, 2)):
-            state.contested[item] = tuple(voters(votes))
+        if not all(agree(*pair) for pair in combinations(votes, 2)):
+            _contest(state, item, agreements, votes)
         if ask_another(state, item, now, actions) or (item in state.contested and awaits_third(state, item, now)):
             return
     close = (pair for pair in combinations(votes, 2) if frozenset(voters(pair)) in agreements.close)
-    differing = next((pair for pair in close if not agree(*pair)), None)
-    if differing and not _may_convict_by_bits(state, differing, right, actions):
-        _settle(state, item, agreements, independent, now, actions)
-        return
+    if right and not all(agree(*pair) for pair in close) and not _may_convict_by_bits(state, right):
+        _contest(state, item, agreements, votes)
+        right = None
     del state.votes[item]
     # Replicas that were paired on the only machine do not vouch for each other once another machine has joined.
     if right is None and all(agree(votes[0], vote) for vote in votes[1:]):
@@ -342,21 +341,24 @@ def _are_alike(state: State, one: Result, other: Result) -> bool:
     return platform == state.platforms.get(other.replica) and not (_result(one).is_split or _result(other).is_split)
 
 
-def _may_convict_by_bits(
-    state: State, differing: tuple[Result, Result], right: tuple[Result, Result] | None, actions: list[Action]
-) -> bool:
-    """Return whether two results that differ only slightly show a fault. If not, their platform gets the tolerance.
-
-    They do if a third machine has the bits of one, and that is rare.
-    """
+def _may_convict_by_bits(state: State, right: tuple[Result, Result]) -> bool:
+    """Return whether a result that differs only slightly from two others is wrong: they are alike, and that is rare."""
     is_rare = state.bits_differed_at is None or state.counters.checks - state.bits_differed_at >= _RARELY
-    if right is not None and is_rare and _are_alike(state, *right):
+    if is_rare and _are_alike(state, *right):
         state.bits_differed_at = state.counters.checks
         return True
-    state.unrepeatable |= {state.platforms[differing[0].replica]}
-    text = f"replicas {' and '.join(voters(differing))} have like machines, and differ slightly at step {state.step}"
-    actions.append(Warn(f"{text}. Unless one is faulty, their kernels are not deterministic: checks now allow that"))
     return False
+
+
+def _contest(state: State, item: Item, agreements: _Agreements, votes: tuple[Result, ...]) -> None:
+    """Note that a pass has no verdict, and the platforms concerned if only the bits of like replicas differ."""
+    state.contested[item] = tuple(voters(votes))
+    pairs = list(combinations(votes, 2))
+    if all(frozenset(voters(pair)) in agreements.close for pair in pairs):
+        differing = (one for one, other in pairs if not _agree(state, agreements, one, other))
+        state.slight[item] = frozenset(state.platforms[vote.replica] for vote in differing)
+    else:
+        state.slight.pop(item, None)
 
 
 def _agreements(tolerance: Tolerance, votes: dict[Item, tuple[Result, ...]]) -> dict[Item, _Agreements]:

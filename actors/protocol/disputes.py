@@ -3,6 +3,9 @@
 Such a pass is *contested* while the run looks for a third result. Without one, it becomes a *dispute*: its replicas are
 replaced, and their unchecked steps are computed again. That repairs a fault of one process, such as a flipped bit in a
 frozen weight. If one of their devices is soon in a dispute again, the fault is a device's, and the run ends.
+
+Like replicas must have the same bits, so a *slight* difference between them is a dispute too. It ends no run. Only if
+their successors differ slightly on that pass again are their kernels taken not to be deterministic.
 """
 
 from __future__ import annotations
@@ -57,18 +60,18 @@ def note_agreement(state: State, names: Iterable[str]) -> None:
 
 def dispute(state: State, actions: list[Action]) -> None:
     """Replace the replicas of the contested passes, and rewind their unchecked steps. The second time, end the run."""
-    contested = {item: names for item, names in state.contested.items() if names}
-    if not contested:
-        state.contested = {}
+    _excuse_kernels(state, actions)
+    if not (contested := dict(state.contested)):
         return
     item = min(contested)
     names = sorted({name for names in contested.values() for name in names})
-    is_again = any(map(state.is_disputed, names))
+    is_slight = contested.keys() <= state.slight.keys()
+    is_again = any(map(state.is_disputed, names)) and not is_slight
     who = " and ".join(f"{name} on {', '.join(state.devices_of(name))}" for name in names)
     state.count("undecided")
     for other, own in contested.items():
         devices = tuple(sorted({device for name in own for device in state.devices_of(name)}))
-        state.disputes |= dict.fromkeys(devices, Dispute(other, devices))
+        state.disputes |= dict.fromkeys(devices, Dispute(other, devices, is_slight=other in state.slight))
     if is_again and state.settings.results_vary:
         state.contested = {}
         text = f"replicas {who} disagree again, on the {item}; the run goes on with the first result"
@@ -79,15 +82,32 @@ def dispute(state: State, actions: list[Action]) -> None:
     shared = of_each[0].intersection(*of_each)
     first = forget_work(state, names, names, shared.union(*of_each) - shared)
     state.contested = {}
+    state.checked &= not is_slight  # their successors must meet on this step
     request_rewind(state, first, "replicas that disagree", actions, ends=is_again)
     for name in sorted(state.members.keys() & names):
         reason = f"its {item} differs from that of another replica, and neither has a majority"
-        release(state, name, reason, actions, fault=True)
+        release(state, name, reason, actions, fault=not is_slight)
     if is_again and not state.stopping:
         text = f"replicas {who} disagree on the {item}, as replicas there did before, so a device computes wrongly"
         advice = "replace one of them, or resume with a third replica on another machine, which tells which is wrong"
         state.end(Finish("numerics", max(first, state.floor), text, advice), actions)
     await_rewind(state, first, actions)
+
+
+def _excuse_kernels(state: State, actions: list[Action]) -> None:
+    """Give the tolerance to the platforms of replicas that differ slightly where their predecessors did."""
+    for item in sorted(state.contested.keys() & state.slight.keys()):
+        names = state.contested[item]
+        devices = {device for name in names for device in state.devices_of(name)}
+        earlier = (state.disputes[device] for device in devices & state.disputes.keys())
+        if any(one.is_slight and one.item.step == item.step for one in earlier):
+            text = f"new replicas, {' and '.join(names)}, differ slightly on the {item} again"
+            actions.append(Warn(f"{text}. So their kernels are not deterministic, and checks now allow that"))
+            state.unrepeatable |= state.slight[item]
+            state.disputes = {device: one for device, one in state.disputes.items() if device not in devices}
+            break
+    excused = {item for item, platforms in state.slight.items() if platforms <= state.unrepeatable}
+    state.contested = {item: names for item, names in state.contested.items() if item not in excused}
 
 
 def note_witnesses(state: State, cleared: Collection[str]) -> None:

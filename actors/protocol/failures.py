@@ -67,11 +67,13 @@ def handle_failure(state: State, event: messages.Failed, now: float, actions: li
         failed = state.failures[item] = (*state.failures.get(item, ()), name)
         places = {frozenset(state.devices_of(other)) for other in failed}
         able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
-        if len(failed) >= _MAX_FAILURES and (len(places) >= _MAX_FAILURES or able <= set(failed)):
-            has_no_other = not event.has_other_machine or len(set(failed)) >= _MAX_REPLICAS
+        larger = set(assign.larger(state, item))  # no other replica gets the item
+        if len(failed) >= _MAX_FAILURES and (len(places) >= _MAX_FAILURES or (larger or able) <= set(failed)):
+            has_no_other = bool(larger) or not event.has_other_machine or len(set(failed)) >= _MAX_REPLICAS
             if name in state.fresh and (len(places) > 1 or has_no_other):
                 last = f", last on {event.hosts}" if event.hosts else ""
                 text = f"the {item} failed {len(failed)} times, on every replica that had it{last}: {why}"
+                text += "; the other kinds of replicas lack the memory for it" * bool(larger)
                 state.end(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources), actions)
             else:
                 assign.release(state, name, f"a new process tries the {item}, which fails: {why}", actions, fault=True)

@@ -105,6 +105,7 @@ def set_out_work(state: State, now: float) -> None:
     state.due = frozenset()
     state.votes = {}
     state.contested = {}
+    state.slight = {}
     state.asked = {}
     state.repeating = {}
     state.computing = None

@@ -87,6 +87,7 @@ class Dispute(NamedTuple):
     item: Item
     devices: tuple[str, ...]
     good_checks: int = 0
+    is_slight: bool = False
 
 
 @dataclass(slots=True)
@@ -166,7 +167,8 @@ class State:
         owing: Replicas whose work this step's check should cover, and has not covered yet.
         missed_check: Replicas that the check of the last step has not covered, for lack of a second result.
         lagging, deferred: Slow replicas that are due for a check, and the votes that they have been asked for.
-        contested: For each pass whose results differ without a verdict, its voters, or none if only bits differ.
+        contested: For each pass whose results differ without a verdict, its voters.
+        slight: For those of them in which only the bits of like replicas differ, the platforms of these.
         disputes: The last dispute of each device that has had one recently.
         self_checked: For each device, the first step whose checks have had no witness on another device.
         starting: Owners of which a replica is starting.
@@ -262,6 +264,7 @@ class State:
     lagging: frozenset[str] = frozenset()
     deferred: dict[str, Deferred] = field(default_factory=dict)
     contested: dict[Item, tuple[str, ...]] = field(default_factory=dict)
+    slight: dict[Item, frozenset[str]] = field(default_factory=dict)
     disputes: dict[str, Dispute] = field(default_factory=dict)
     self_checked: dict[str, int] = field(default_factory=dict)
     starting: frozenset[str] = frozenset()

@@ -110,12 +110,22 @@ def test_faults_of_two_processes_that_are_far_apart_end_no_run():
 
 
 @with_and_without_delay
-def test_kernels_that_are_not_deterministic_end_no_run_and_cost_no_step(delay):
-    world = on_machines("ab", 30, delay, share=1.0)
+@pytest.mark.parametrize("machines", ["ab", "abc"])
+def test_a_slight_fault_of_a_process_leaves_nothing_in_the_ledger(delay, machines):
+    world = on_machines(machines, 40, delay)
+    world.liars["r1"] = 12
+    world.lie_factor = 1.01
+    assert first_job(world).step == 40 and has_only_right_steps(world) and not said(world, "not deterministic")
+
+
+@with_and_without_delay
+@pytest.mark.parametrize("share", [1.0, 0.1])
+def test_kernels_that_are_not_deterministic_end_no_run_and_cost_two_disputes_at_most(delay, share):
+    world = on_machines("ab", 30, delay, share=share)
     world.liars["b"] = 0
     world.lie_factor = 1.01
     assert first_job(world).step == 30 and said(world, "not deterministic")
-    assert not world.happened["rewinds"] and not world.happened["undecided"]
+    assert world.happened["undecided"] <= 2 and not said(world, "left out")
 
 
 def test_results_that_may_differ_between_honest_machines_end_no_run():

@@ -38,6 +38,11 @@ def test_a_pass_that_is_not_finite_does_not_wait_for_a_machine_that_is_too_small
 
 
 @pytest.mark.slow
+def test_a_pass_does_not_circle_among_the_failing_replicas_of_another_kind():
+    assert any_schedule(918725005).run().ends
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [484010696, 403444155])
 def test_a_guests_wrong_steps_from_before_a_takeover_are_computed_again(seed):
     assert any_schedule(seed).run().happened["rewinds"]

@@ -133,6 +133,15 @@ def test_good_digests_do_not_keep_a_replica_whose_passes_all_fail():
     assert said(world.run(), "r0 is released")
 
 
+def test_a_pass_that_one_machine_has_no_room_for_and_the_other_fails_at_ends_the_run():
+    world = steady(3, 10, Faults(4, machines="ad", slots=2, max_machines=2, small="a"), is_repeatable=True)
+    world.is_long = lambda item: item.step == 7 and item.part == 0
+    after_step(world, 6, 0.0, lambda: break_down(world, "d", "raises in pass"))
+    world.judge = lambda finish: (world.ends.append(finish), setattr(world, "finished", True))
+    (end,) = world.run(until=400.0).ends
+    assert (end.reason, end.step) == ("failed", 7) and "memory" in end.text
+
+
 def test_work_that_fails_everywhere_ends_the_run_in_a_fresh_process_and_bans_nobody():
     world = steady(3, 10, Faults(3, slots=1))
     after_step(world, 6, 0.0, lambda: [break_down(world, machine, "raises in pass") for machine in "abc"])
