@@ -42,6 +42,14 @@ def _version(file: Path) -> tuple[int, int]:
     return status.st_size, status.st_mtime_ns
 
 
+class _AtWork(NamedTuple):
+    """A borrower with a task, and when it was last heard of and has last made progress."""
+
+    actor: Any
+    seen: float
+    advanced: float
+
+
 class _Lender:
     """Reads the lent files, and no others. It outlives the borrowers, and so can tell how they fare."""
 
@@ -49,15 +57,25 @@ class _Lender:
         self._paths = paths
         self._last_seen = time.monotonic()
         self._attempts = Counter[int]()
+        self._at_work: dict[str, _AtWork] = {}
 
     def count_attempt(self, task: int) -> int:
         """Return how many borrowers have begun a task, with the caller."""
         self._attempts[task] += 1
         return self._attempts[task]
 
-    def note_borrower(self) -> None:
-        """Note that a process which may want the files is alive."""
-        self._last_seen = time.monotonic()
+    def note_borrower(self, name: str = "", actor: Any = None, has_advanced: bool = True) -> None:
+        """Note that a process which may want the files is alive. While it has a task, it gives its own handle."""
+        now = self._last_seen = time.monotonic()
+        known = self._at_work.pop(name, None)
+        if actor is not None:
+            self._at_work[name] = _AtWork(actor, now, now if has_advanced or not known else known.advanced)
+
+    def take_stalled(self, silent: float, stuck: float) -> dict[str, Any]:
+        """Return by name, and forget, the actors at work that have been silent or without progress for such seconds."""
+        now = time.monotonic()
+        names = [name for name, own in self._at_work.items() if now - own.seen > silent or now - own.advanced > stuck]
+        return {name: self._at_work.pop(name).actor for name in names}
 
     def seconds_alone(self) -> float:
         """Return the time since the last `note_borrower`, or since the start."""

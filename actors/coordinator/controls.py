@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from actors.cluster.autoscaler import most_replicas
 from actors.fleet.fleet import Fleet
@@ -44,13 +44,16 @@ class Controls:
         if handover_file is not None:
             self._set_growth(handover_file.grow)
 
-    def scale(self, step: int, target: int, memory: str | None, grow: bool | None) -> None:
+    def scale(
+        self, step: int, target: int, memory: str | None, grow: bool | None, seconds: Mapping[str, float]
+    ) -> None:
         """Change the number of replicas during a step.
 
         Args:
             target: Number of replicas, including those that run already.
             memory: The section `memory`, as YAML, of the replicas that start from now on. None keeps it.
             grow: Whether the batch follows the replicas from the next step on. False ends any growth. None keeps it.
+            seconds: The replicas' times for a pass.
 
         Raises:
             ConfigError: The run cannot have this number of replicas, this memory, or a batch that grows.
@@ -61,7 +64,7 @@ class Controls:
         self.was_scaled = True
         if memory and self.handover_file is not None:
             self.handover_file.memory = memory
-        self._fleet.scale(target, config)
+        self._fleet.scale(target, config, seconds)
         record_scaling(self._folder, step, target, memory, grow)
 
     def choose_machines(self, status: RunStatus, exclude: Sequence[str], admit: Sequence[str]) -> None:

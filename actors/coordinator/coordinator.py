@@ -36,6 +36,7 @@ from actors.protocol.assign import usual_step
 from actors.protocol.guests import is_believed
 from actors.protocol.handover import Handover
 from actors.protocol.messages import Finish
+from actors.protocol.speeds import round_times
 from actors.protocol.state import State
 from actors.storage.doubts import DoubtsTable
 from actors.storage.handover import HandoverFile, remove_handover
@@ -47,6 +48,7 @@ from zoray.run.folder import RunFolder
 from zoray.run_file.load import with_memory
 from zoray.schema import RunConfig
 from zoray.schema.batch_schedule import Grow
+from zoray.step.records import Kind
 
 
 class Coordinator:
@@ -175,7 +177,8 @@ class Coordinator:
     def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus:
         """Change the number of replicas as `Controls.scale` does, and return the status from before."""
         before = self.status()
-        self.controls.scale(before.progress.step, target, memory, grow)
+        seconds = round_times(self.state, Kind.PASS) if self.state else {}
+        self.controls.scale(before.progress.step, target, memory, grow, seconds)
         self._frontend.warn_of_idle_replicas(target, before.progress.step)
         return before
 

@@ -7,6 +7,7 @@ work. Guests start their own replicas, and `actors.guests.reception` hands those
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
@@ -146,14 +147,20 @@ class Fleet:
         self.rebalance(membership.GuestArrived(replica.name, len(replica.nodes)))
         self._begin_joining(replica)
 
-    def scale(self, target: int, config: RunConfig | None = None) -> None:
-        """Change the number of replicas, and the configuration of those that are started from now on."""
+    def scale(self, target: int, config: RunConfig | None = None, seconds: Mapping[str, float] | None = None) -> None:
+        """Change the number of replicas, and the configuration of those that are started from now on.
+
+        Args:
+            seconds: The replicas' times for a pass. Slow ones are the first to go.
+        """
         self.journal.events.add("scaled", replicas=target)
+        outdates = config is not None and config.memory != self.config.memory
         if config is not None:
             # How many of these fit on a machine is not known before the next look at the machines.
             self.config = config
             self.rebalance(membership.NodesSeen((), time.monotonic()))
-        self.rebalance(membership.ScaleRequested(target, self.config.memory.shards))
+        known = tuple((name, time) for name, time in (seconds or {}).items() if 0 < time < math.inf)
+        self.rebalance(membership.ScaleRequested(target, self.config.memory.shards, outdates, known))
 
     def scale_up(self, target: int) -> None:
         """Raise the number of replicas. A run on one machine gets only those that have GPUs of their own there."""

@@ -94,10 +94,17 @@ class StepCommitted:
 
 @dataclass(frozen=True, slots=True)
 class ScaleRequested:
-    """The user wants `target` replicas, which `check_target` accepts. New ones get `shards` processes."""
+    """The user wants `target` replicas, which `check_target` accepts. New ones get `shards` processes.
+
+    Attributes:
+        outdates: Whether new replicas get another `memory` than those that there are.
+        seconds: The time of a pass on each replica whose time is known.
+    """
 
     target: int
     shards: int | None = None
+    outdates: bool = False
+    seconds: tuple[tuple[str, float], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,11 @@ Guests start their replicas themselves. These are only listed here, and do not c
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import chain, product
 
 from actors.membership import zones
@@ -53,6 +56,9 @@ from zoray.errors import ConfigError
 
 _MAX_FAILURES = 10
 """Failures of the oldest replica, without a step in between, that end the run."""
+
+_SLOWER = 1.3
+"""Factor from which on a replica's time for a pass counts as longer than another's."""
 
 _MAX_TRYING = 180.0
 """Seconds for which replicas must have failed without a step before the run ends."""
@@ -131,7 +137,9 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         case StepCommitted():
             state.steps += 1
             state.failures = 0
-        case ScaleRequested(target, shards):
+        case ScaleRequested(target, shards, outdates, seconds):
+            state.outdated |= frozenset(state.replicas if outdates else ())
+            state.pass_seconds = dict(seconds)
             state.target = target
             state.failures = 0
             for device, record in state.failing.items():
@@ -370,12 +378,20 @@ def _record_failure(
         actions.append(GiveUp(f"{text}; the last one with: {event.reason}"))
 
 
+def _rank_to_stay(state: Membership, places: Mapping[str, Placement], name: str) -> tuple[bool, bool, int, float]:
+    """Return what sorts first the replicas of the present `memory`, and then active, fast and old ones."""
+    place = places[name]
+    fastest = min(state.pass_seconds.values(), default=1.0)
+    slowness = int(math.log(state.pass_seconds.get(name, fastest) / fastest, _SLOWER))
+    is_outdated = name in state.outdated or len(place.nodes) != state.shards
+    return is_outdated, place.phase is ReplicaPhase.STARTING, slowness, place.since
+
+
 def _approach_target(state: Membership, owner: str, now: float, actions: list[MembershipAction]) -> None:
     """End replicas beyond the target, and start missing ones as far as machines have room."""
     own = {name: place for name, place in state.staying().items() if replica_owner(name) == owner}
     staying = {name: place for name, place in own.items() if place.can_work}
-    # Active replicas stay rather than starting ones, and old ones rather than new ones.
-    order = sorted(staying, key=lambda name: (staying[name].phase is ReplicaPhase.STARTING, staying[name].since))
+    order = sorted(staying, key=partial(_rank_to_stay, state, staying))
     for name in reversed(order[state.target :]):
         _end(state, name, now, actions)
     # A stuck replacement gets none itself: the work may be the cause, and would take up all machines.

@@ -102,6 +102,8 @@ class Membership:
         failures, trying_since: Number of failures of the oldest replica since the last step, and the time of the first.
         over: Whether the run was given up.
         shards: Number of processes of a new replica.
+        outdated: Replicas that were started before the last change of `memory`.
+        pass_seconds: The replicas' times for a pass when the user last scaled the run.
         avoided: Devices that have sent wrong slopes, and get no replica.
         hosts: Host names of the live machines, and of dead ones that still have a replica.
         sites: The run's sites. It is empty in a run with one data set.
@@ -128,6 +130,8 @@ class Membership:
     trying_since: float = 0.0
     over: bool = False
     shards: int = 1
+    outdated: frozenset[str] = frozenset()
+    pass_seconds: dict[str, float] = field(default_factory=dict)
     avoided: frozenset[str] = frozenset()
     hosts: dict[str, str] = field(default_factory=dict)
     sites: tuple[str, ...] = ()

@@ -34,10 +34,12 @@ from zoray.run.folder import RunFolder
 from zoray.run_file.file_forms import with_held_out_forms
 from zoray.run_file.row_length import covering_held_out
 from zoray.schema import RunConfig
+from zoray.shards.blocks import transformer_blocks
 from zoray.step.batches import Batches
 from zoray.step.loading.load import make_batches
 from zoray.step.rollouts import rewards
 from zoray.step.rollouts.episodes import Episode
+from zoray.system import pulse
 from zoray.system.devices import free_bytes, reuse_freed_memory
 
 __all__ = ["AnyPredictor", "Form", "Load", "Prediction", "Predictor", "Rewarded", "Scores", "forms_of"]
@@ -106,6 +108,11 @@ class Predictor:
         """Return the engine, for callers in this process."""
         header = completed_header(self._folder, self.config, self._ledger, self._tokenizer, trust=False)
         return Engine(self._replica.model, self._tokenizer, self.config, header)
+
+    def count_progress(self) -> None:
+        """Let each block of the model that runs count as this process's progress."""
+        for block in transformer_blocks(self._replica.model) or [self._replica.model]:
+            block.register_forward_pre_hook(lambda *_: pulse.advance())
 
     @cached_property
     def leaves_room(self) -> bool:

@@ -13,13 +13,12 @@ import json
 import logging
 import os
 import pickle
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, redirect_stderr
 from itertools import pairwise
 from pathlib import Path
 from queue import Empty, Queue
-from threading import Thread
+from threading import Event, Thread
 from typing import IO, Any, NamedTuple
 
 import pyarrow as pa
@@ -42,6 +41,7 @@ from zoray.own_process import OwnProcess
 from zoray.run.folder import RunFolder
 from zoray.run_file.uploads import JOB_CONFIG
 from zoray.schema import RunConfig
+from zoray.system import pulse
 from zoray.system.files import scratch_folder
 
 Work = Callable[[Predictor, list[Any]], list[Any]]
@@ -58,6 +58,10 @@ _MOST_DEATHS = 5
 
 _PULSE_SECONDS = 5.0
 """How often each process tells the head that it lives."""
+
+_SILENT_SECONDS = 90.0
+_STUCK_SECONDS = 1800.0
+"""Seconds without a word, and without progress, after which a process with a task is ended."""
 
 _QUIET_SECONDS = 60.0
 _ROOM_TIMEOUT = 1800.0
@@ -200,6 +204,9 @@ def _with_timeout(replies: Iterator[tuple[int, bytes]], lender: Any) -> Iterator
         try:
             reply = arrived.get(timeout=_PULSE_SECONDS)
         except Empty:
+            for name, actor in ray.get(lender.take_stalled.remote(_SILENT_SECONDS, _STUCK_SECONDS)).items():
+                _say(f"the {name} stands still: it is ended, and another computes its rows")
+                ray.kill(actor, no_restart=False)
             alone = ray.get(lender.seconds_alone.remote())
             if alone > timeout:
                 what = f"No worker has had room for the model for {timeout / 60:.0f} min."
@@ -248,10 +255,17 @@ def _say(text: str) -> None:
     plain_console(stderr=True).print(text)
 
 
-def _pulse(lender: Any) -> None:
+def _pulse(lender: Any, has_task: Callable[[], bool], changed: Event) -> None:
+    """Tell the head that this process lives, and whether its task advances."""
+    context = ray.get_runtime_context()
+    name = f"process {str(context.get_actor_id())[:8]} on {os.uname().nodename}"
+    count = None
     while True:
-        lender.note_borrower.remote()
-        time.sleep(_PULSE_SECONDS)
+        changed.clear()
+        has_advanced = pulse.count() != count or pulse.is_waiting()
+        count = pulse.count()
+        lender.note_borrower.remote(name, context.current_actor if has_task() else None, has_advanced)
+        changed.wait(_PULSE_SECONDS)
 
 
 class _Worker:
@@ -266,11 +280,19 @@ class _Worker:
         self._predictor: Predictor | None = None
         self._renamed: dict[str, str] = {}
         self._cleanup = ExitStack()
-        Thread(target=_pulse, args=(lender,), daemon=True).start()
+        self._has_task = Event()
+        self._changed = Event()
+        Thread(target=_pulse, args=(lender, self._has_task.is_set, self._changed), daemon=True).start()
 
     def __call__(self, tasks: Any) -> Any:
         starts = tasks["start"].to_pylist()
-        replies = [pickle.dumps(self._reply(*task)) for task in zip(starts, tasks["stop"].to_pylist(), strict=True)]
+        self._has_task.set()
+        self._changed.set()
+        try:
+            replies = [pickle.dumps(self._reply(*task)) for task in zip(starts, tasks["stop"].to_pylist(), strict=True)]
+        finally:
+            self._has_task.clear()
+            self._changed.set()
         return pa.table({"start": starts, "reply": replies})
 
     def __del__(self) -> None:
@@ -283,7 +305,9 @@ class _Worker:
                 if ray.get(self._lender.count_attempt.remote(start)) > _MOST_DEATHS:
                     raise _failed(f"{_MOST_DEATHS} processes have died on the same rows")
                 items = _unpickled(b"".join(pieces(self._lender, self._job.items, start, stop)))
-                results = self._job.work(self._loaded(), items)
+                with pulse.waiting(pulse.LONGEST_PREPARATION):
+                    predictor = self._loaded()
+                results = self._job.work(predictor, items)
             except ZorayError as error:
                 results = error
                 for name in ("what", "where", "advice"):
@@ -298,6 +322,7 @@ class _Worker:
                 with self._job.run.opened(self._lender, home, self._renamed) as (folder, config, ledger):
                     torch.set_num_threads(config.threads_per_replica)
                     self._predictor = Predictor(folder, config, ledger, self._job.step)
+                self._predictor.count_progress()
             except ZorayError:
                 raise
             except OSError as error:

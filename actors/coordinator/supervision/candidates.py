@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import secrets
 import time
 from collections.abc import Iterator
@@ -33,6 +34,8 @@ _STANDBY_TIMEOUT = 3.0
 
 _STANDBY_INTERVAL = 3.0
 """Seconds between two checks of the standby."""
+
+_NICENESS = "RAY_worker_niceness"
 
 _WORKERS_TRIED = 3
 """Number of machines on which a coordinator is tried before the head. They may not see the run's folder."""
@@ -161,5 +164,8 @@ def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node
     """
     place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
     name = f"{folder.name}:coordinator-{secrets.token_hex(4)}"  # for Ray's dashboard
-    options = {"name": name, "num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
+    options: dict[str, Any] = {"name": name, "num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
+    if not embedded and os.environ.get(_NICENESS) != "0":
+        # Ray gives its workers a lower priority than its jobs. A job that starts on the head would starve this one.
+        options["runtime_env"] = {"env_vars": {_NICENESS: "0"}}
     return remote_class(Coordinator).options(**options).remote(config, folder.address, embedded)

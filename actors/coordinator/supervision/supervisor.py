@@ -95,7 +95,7 @@ class Supervisor:
         return self
 
     def __exit__(self, *raised: object) -> None:
-        if self._own_ray.has_ended:  # and with it all processes
+        if self._own_ray.has_ended or self._has_lost_raylet:  # and with it all processes
             if self._term.holds():
                 self._target.remove()
             return
@@ -166,6 +166,7 @@ class Supervisor:
             stored = read_handover(self._term)
             if self._stops or (stored is not None and stored.handover.stopping):
                 raise StoppedAtStart(f"stopped: its coordinator {why}")
+            self._require_raylet()
             step = self._committed_steps()
             self._failures = self._failures + 1 if step == self._failed_at else 1
             self._failed_at = step
@@ -182,6 +183,7 @@ class Supervisor:
                 why = str(ended)
 
     def _begin_term(self) -> Progress:
+        self._require_raylet()
         self._active = self._candidates.take(self._term)
         if self._active is None:
             raise _TermEnded(f"cannot start on Ray's head, or {self._folder.store.out_of_reach} there")
@@ -240,7 +242,17 @@ class Supervisor:
     def _has_replied(self, call: Any) -> bool:
         if self._stops and self._own_ray.has_ended:
             raise _TermEnded("has ended with its Ray")
+        if self._has_lost_raylet:
+            raise _TermEnded("has ended with its raylet")
         return is_ready(call, _POLL_SECONDS)
+
+    @property
+    def _has_lost_raylet(self) -> bool:
+        return self._embedded and self._own_ray.has_lost_raylet
+
+    def _require_raylet(self) -> None:
+        if self._has_lost_raylet:
+            raise self._own_ray.raylet_error(how_to_continue(self._folder))
 
     def _note(self, status: RunStatus) -> None:
         self.progress = status.progress

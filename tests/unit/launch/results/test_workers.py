@@ -67,7 +67,7 @@ def head(tmp_path, monkeypatch):
     monkeypatch.setattr(ray, "get", lambda result: result)
     monkeypatch.setattr(ray, "kill", lambda _: None)
     monkeypatch.setattr(worker_pool, "_connect", lambda: None)
-    monkeypatch.setattr(worker_pool, "_pulse", lambda _: None)
+    monkeypatch.setattr(worker_pool, "_pulse", lambda *_: None)
     monkeypatch.setattr(worker_pool, "find_room", lambda *_: Room(3, {}, None, "room for 3"))
     monkeypatch.setattr(worker_pool, "start_lender", start_lender)
     monkeypatch.setattr(worker_pool, "_replies", replies_backward)
