@@ -211,8 +211,9 @@ class Frontend:
         if term.guest:
             writer["guest"] = term.guest
         now = datetime.now(UTC).isoformat(timespec="seconds")
-        trainable = self._coordinator.journal.progress.trainable
-        self._coordinator.folder.write_state({"state": state, "at": now, **writer, "trainable": trainable, **more})
+        journal = self._coordinator.journal
+        sizes = {"trainable": journal.progress.trainable, "training_examples": journal.train_size}
+        self._coordinator.folder.write_state({"state": state, "at": now, **writer, **sizes, **more})
 
     async def export_failure(self, reason: str) -> None:
         """Let Prometheus see that the run has failed, before the metrics end with this process."""

@@ -98,6 +98,7 @@ class Journal:
         self._is_takeover = False
         self._eval_digest = ""
         self._held_out_digests: dict[str, str] = {}
+        self.train_size = 0
         self._tokens = 0.0
         self._step_factor = 0.0
         self._sent = 0
@@ -154,7 +155,7 @@ class Journal:
             eval_digest: Digest of what evaluations measure.
             train_size: Number of training examples, or 0 if it is not told.
         """
-        self._growth.train_size = train_size
+        self.train_size = self._growth.train_size = train_size
         self._tokens = tokens
         self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
         self.rewind(step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any
@@ -56,9 +57,18 @@ def _date(folder: RunFolder) -> str | None:
 def _held_out(evaluation: Mapping[str, Any], progress: Progress) -> str | None:
     if evaluation.get("loss") is None:
         return None
-    text = ", ".join([*(sums.text for sums in metrics_in(evaluation)), progress.metric.text(evaluation["loss"])])
-    if (evaluation.get("accuracy") or 0) > 0:
-        text += f", {evaluation['accuracy']:.1%} right"
+    scores = [
+        sums.text + _error(sums.standard_error if sums.mean is not None else None) for sums in metrics_in(evaluation)
+    ]
+    text = ", ".join([*scores, progress.metric.text(evaluation["loss"]) + _error(evaluation.get("standard_error"))])
+    if (accuracy := evaluation.get("accuracy") or 0) > 0:
+        error = math.sqrt(max(0, accuracy * (1 - accuracy)) / max(1, evaluation.get("count", 1)))
+        text += f", {accuracy:.1%}{_error(error, '.1%')} right"
     if evaluation.get("score"):
         text += f", score {evaluation['score']:.4f}"
     return text if evaluation["step"] == progress.step else f"{text} at step {evaluation['step']}"
+
+
+def _error(error: float | None, form: str = ".4f") -> str:
+    """Format a standard error. Without it, a difference between two runs says little."""
+    return f" ± {error:{form}}" if error and math.isfinite(error) else ""

@@ -151,6 +151,11 @@ def read_on_cluster(
 
         code, packages = upload_metrics(server, server.folder(runs[0], output_dir), words, runtime_env)
         words = [*code, *words]
+    if command in ("eval", "answers"):
+        from launch.jobs.package import upload_held_out
+
+        words, uploaded = upload_held_out(server, words)
+        packages += uploaded
     runtime_env |= {"py_modules": [*packages, *runtime_env.get("py_modules", ())]} if packages else {}
     arguments = [command, *(server.folder(run, output_dir) for run in runs), *words]
     if result is None or "://" in str(result[1]):

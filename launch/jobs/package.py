@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import IO, Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
+import yaml
+
 from actors.cluster.ray_private import packed_paths
 from launch.inputs import Input, inputs_of, with_inputs_at
 from launch.jobs.job_client import INPUTS_PACKAGE, JobServer
@@ -26,6 +28,7 @@ from zoray.errors import ConfigError, ResourceError, shorten
 from zoray.run_file.no_secrets import refuse_secrets_in_code
 from zoray.run_file.uploads import UPLOAD, name_in_upload
 from zoray.schema import RunConfig
+from zoray.schema.section import listed
 from zoray.system.files import exists
 from zoray.system.release import __version__
 
@@ -38,6 +41,9 @@ LARGEST_PACKAGE = 500 << 20
 _CHUNK = 1 << 20
 
 _USE_A_BUCKET = "add output_dir=s3://BUCKET/runs, and inputs of any size go there; or name a model of the hub"
+
+_MOST_COMPARED = 200
+"""Files of an input whose names fit into a job's command. One with more is uploaded unasked."""
 
 
 def describe_paths(paths: Sequence[str]) -> dict[str, Any]:
@@ -68,7 +74,8 @@ def upload_inputs(
 ) -> tuple[RunConfig, list[str]]:
     """Upload what the head lacks. Return the configuration with those paths below `/UPLOAD`, and the package's URI.
 
-    Code counts as lacking unless the head has each of its files with the same content.
+    An input counts as lacking unless the head has each of its files with the same content. A folder that is too
+    large for an upload only has to be there.
 
     Args:
         config: The run. Its relative paths are the cluster's, or those of the job's working directory.
@@ -82,10 +89,10 @@ def upload_inputs(
     at_head = _ask_head(server, [path for source in local for path in _paths_of(source)], runtime_env)
     here = describe_paths(list(at_head))
     same = {path for path, digest in here["digests"].items() if digest == at_head[path]}
-    missing = [source for source in local if set(_paths_of(source)).difference(same if source.is_code else at_head)]
-    staying = [path for source in local if source not in missing for path in _paths_of(source)]
-    different = [path for path in staying if path not in same and at_head[path] != here["sizes"][path]]
-    _report_what_stays(config, local, staying, different)
+    unhashed = {path for path, size in here["sizes"].items() if size == at_head[path] and path not in here["digests"]}
+    same |= unhashed & {str(source.path) for source in local if _is_large(source)}
+    missing = [source for source in local if not same.issuperset(_paths_of(source))]
+    _report_what_stays(config, local, [str(source.path) for source in local if source not in missing])
     if not missing:
         return config, []
     # A later job takes a relative name from its working directory, which may have only a part of such a folder.
@@ -98,14 +105,31 @@ def upload_inputs(
     return with_inputs_at(config, lambda source: places.get(source.written, source.written)), [uri]
 
 
-def upload_rows(server: JobServer, path: str) -> tuple[str, list[str]]:
+def upload_held_out(server: JobServer, words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Upload the rows of a command's `task.eval=` that this machine has. Return its words for a job, and the URIs."""
+    changed = list(words)
+    packages = []
+    for number, word in enumerate(words):
+        key, _, value = word.partition("=")
+        if key == "task.eval":
+            paths = [value]
+            with suppress(yaml.YAMLError):  # the command reports it
+                paths = listed(yaml.safe_load(value)) if value.startswith(("[", '"', "'")) else paths
+            places = [upload_rows(server, str(path), held_out=True) for path in paths]
+            if uris := [uri for _, own in places for uri in own]:
+                changed[number] = f"{key}={json.dumps([place for place, _ in places])}"
+                packages += uris
+    return changed, packages
+
+
+def upload_rows(server: JobServer, path: str, held_out: bool = False) -> tuple[str, list[str]]:
     """Upload a data set if this machine has it. Return its path for a job, and the URI of its package if it has one."""
     from zoray.data.source import find_files
 
     local = Path(path).expanduser().absolute()
     if not exists(local):
         return path, []
-    found = find_files(str(local))
+    found = find_files(str(local), held_out=held_out)
     files = {name_in_upload(Path(file.path), Path.cwd()): Path(file.path) for file in found}
     advice = "put the rows into a bucket, or name a path that only the head has"
     uri = upload_files(server, files, path, set(), advice)
@@ -113,8 +137,13 @@ def upload_rows(server: JobServer, path: str) -> tuple[str, list[str]]:
 
 
 def _paths_of(source: Input) -> list[str]:
-    """Return the paths that show whether the head has an input too. The folder of code may be any home folder."""
-    return list(map(str, source.files if source.is_code else [source.path]))
+    """Return the paths that show whether the head has an input too."""
+    is_listed = source.is_code or not (_is_large(source) or len(source.files) > _MOST_COMPARED)
+    return list(map(str, source.files if is_listed else [source.path]))
+
+
+def _is_large(source: Input) -> bool:
+    return sum(file.stat().st_size for file in source.files) >= _LARGEST_REQUEST
 
 
 def _ask_head(server: JobServer, paths: Sequence[str], runtime_env: dict[str, Any]) -> dict[str, str | int | None]:
@@ -130,11 +159,9 @@ def _ask_head(server: JobServer, paths: Sequence[str], runtime_env: dict[str, An
     return {**reply["sizes"], **reply.get("digests", {})}
 
 
-def _report_what_stays(config: RunConfig, local: Sequence[Input], staying: list[str], different: list[str]) -> None:
+def _report_what_stays(config: RunConfig, local: Sequence[Input], staying: list[str]) -> None:
     if staying:
-        print(f"note: not uploaded, because the head has these paths: {', '.join(staying)}", file=sys.stderr)
-    for path in different:
-        print(f"warning: the run reads the head's {path}, which differs from this machine's", file=sys.stderr)
+        print(f"note: not uploaded, because the head has the same files: {', '.join(staying)}", file=sys.stderr)
     for path in config.files:
         if Path(path).is_absolute() and exists(path) and all(source.written != path for source in local):
             print(f"note: {path} is private, and stays here. The cluster must have it at this path", file=sys.stderr)

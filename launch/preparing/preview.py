@@ -38,6 +38,7 @@ from zoray.data.tokens import Example, trained_mask
 from zoray.data.unused import cut_sentence, sample_sentence
 from zoray.errors import ConfigError
 from zoray.model.forward.shared_prefixes import passes_share_prefixes, saved_tokens
+from zoray.model.weights.masked import refuse_encoder
 from zoray.model.weights.source import load_tokenizer
 from zoray.plurals import counted
 from zoray.run_file.differences import differences_of, differences_to_show
@@ -107,6 +108,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config.model_keys))
+        refuse_encoder(config.model_keys)
         try:
             if as_json:
                 data.print_json(10 if count is None else count)

@@ -29,6 +29,10 @@ class TaskKeys(TypedDict, total=False):
     """
     score_trained_rows: bool
     """Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out."""
+    accept: Sequence[Literal["empty_completions", "quoted_rows", "part_of_folder", "model_classes", "packed_chats"]]
+    """What is meant as it is in your data, where a run would otherwise refuse them or read them otherwise:
+    `empty_completions`, `quoted_rows`, `part_of_folder`, `model_classes`, `packed_chats` (docs/data.md).
+    """
     metrics: Code | Sequence[Code]
     """Functions that score the model's greedy answers to the held-out rows, each `package.module:function`. They
     take the arguments of a reward function, and the reference answer as `answer`. Higher is better, and the first
@@ -387,7 +391,9 @@ class RunKeys(TypedDict, total=False):
     at the end, and [up to nine times between](monitoring.md#evaluations).
     """
     max_eval_samples: int | None
-    """Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all."""
+    """Held-out examples per evaluation, a fixed random sample; `null`: all. The default rises to what costs 5 % of
+    the run. `zoray eval` uses all.
+    """
     load_best_model_at_end: bool
     """`zoray export`, `predict` and `eval`, and `serve` of a finished run, take [the best evaluated
     step](results.md#which-step-is-taken); `false`: the last one.

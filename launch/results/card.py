@@ -27,6 +27,7 @@ from zoray.run.usage.code import Code, code_of
 from zoray.run.usage.comparison import first_difference
 from zoray.run.usage.generation import generation_note
 from zoray.run.usage.servers import server_notes
+from zoray.run_file.recipe_choice import describe_method
 from zoray.schema import RunConfig
 from zoray.schema.section import listed
 from zoray.schema.tasks.reward import RewardTask
@@ -83,7 +84,7 @@ def lacks_tools(config: RunConfig, header: Header) -> bool:
 
 def usage_of(folder: RunFolder, config: RunConfig, header: Header, tokenizer: Any, step: int) -> Usage:
     """Return the card's code and text for the model of a step."""
-    scores = _scores(folder, config, step)
+    scores = f"{_training(folder, config, step)}\n\n{_scores(folder, config, step)}"
     if not is_built_in(config.task):
         return Usage("", _OWN_TASK, scores)
     with quiet():
@@ -137,6 +138,21 @@ def _remarks(config: RunConfig, header: Header, code: Code) -> list[str]:
     if "tools" in header:
         return [_EPISODES]
     return [_PREFERENCES] if code.kind == "choices" and code.generates else []
+
+
+def _training(folder: RunFolder, config: RunConfig, step: int) -> str:
+    """Return the section on how the model was trained. It has no number of hidden rows."""
+    examples = not config.hides_data and (folder.read_state().get("training_examples") or config.expected_examples)
+    settings = {
+        "method": describe_method(config),
+        "trained weights": config.trainable_name,
+        "learning rate": config.learning_rate and f"{config.learning_rate:g}",
+        "examples in a step": config.plan.distinct_examples,
+        "steps": f"{step} of {config.max_steps}",
+        "training examples": examples and f"{examples:,}",
+    }
+    rows = (f"| {name} | {value} |" for name, value in settings.items() if value)
+    return "\n".join(["## Training", "", "| setting | value |", "|---|---|", *rows])
 
 
 def _scores(folder: RunFolder, config: RunConfig, step: int) -> str:

@@ -129,6 +129,8 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) ->
             config = config.model_copy(update={name: size})
     if file.given.get("delay") is None:  # its default follows `max_steps` and `grow`, which may change
         config = config.model_copy(update={"delay": begun.delay})
+    if "max_eval_samples" not in file.given:  # so does this one, and other rows would make evaluations incomparable
+        config = config.model_copy(update={"max_eval_samples": begun.max_eval_samples})
     if file.given.get("batch_size") is None and begun.batch_size == SMALL_BATCH:  # a longer run would get the usual one
         config = config.model_copy(update={"batch_size": begun.batch_size})
     config = lengthened(begun, as_settled(begun, with_threads_of(begun, config)), file.has_rate)

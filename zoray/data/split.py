@@ -9,6 +9,7 @@ from zoray.data import DataConfig
 from zoray.data.chat.template import ChatTemplate
 from zoray.data.encoders.base import Encoder
 from zoray.data.encoders.useless_rows import counting_faults, counting_unknown
+from zoray.data.oddities import refusing_doubts
 from zoray.data.parallel import Encode
 from zoray.data.prompting import VARIABLES
 from zoray.data.readers.columns import Warn
@@ -58,7 +59,7 @@ class Split:
     def files(self, path: Paths) -> list[File]:
         """Return the files of this split of a data set."""
         held_out = self.held_out and not self._is_of_train
-        return find_files(path, held_out=held_out, warn=self._warn)
+        return find_files(path, held_out=held_out, warn=refusing_doubts(self._config, self._warn))
 
     def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
         """Yield the rows of files that have the encoder's form."""

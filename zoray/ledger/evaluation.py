@@ -122,6 +122,8 @@ class Evaluation:
     @staticmethod
     def total(parts: Iterable[Evaluation]) -> Evaluation:
         parts = list(parts)
+        if any(part.is_lost for part in parts):
+            return Evaluation(math.nan, math.nan, 0, metrics=MetricSums.totals(part.metrics for part in parts))
         correct = [part.correct for part in parts if part.correct is not None]
         scores = [part.score_sum for part in parts if part.score_sum is not None]
         return Evaluation(
@@ -156,15 +158,21 @@ class Evaluation:
         return {OF_METRIC + one.name: one.mean for one in self.metrics}
 
     @property
+    def is_lost(self) -> bool:
+        """Return whether a reward has failed on some of the answers."""
+        return not self.count and math.isnan(self.loss_sum)
+
+    @property
     def lost_metrics(self) -> list[str]:
-        """Return a sentence for each function of `task.metrics` that has no mean."""
+        """Return a sentence for each function of `task.metrics` that has no mean, and for a reward that has none."""
         lost = [one for one in self.metrics if one.mean is None]
         causes = (f"failed on {one.failed} of the answers" if one.failed else "rated no answer" for one in lost)
-        return [f"the score {one.name} is lost: it has {cause}" for one, cause in zip(lost, causes, strict=True)]
+        texts = [f"the score {one.name} is lost: it has {cause}" for one, cause in zip(lost, causes, strict=True)]
+        return texts + ["the held-out reward is lost: it has failed on some of the answers"] * self.is_lost
 
     def text(self, metric: Metric) -> str:
         """Format the metric with its standard error, the accuracy, the score, and those of `task.metrics`."""
-        text = metric.text(self.loss)
+        text = f"{metric.name} unknown" if self.is_lost else metric.text(self.loss)
         if self.count > 1:
             text += f" ± {self.standard_error:.4f}"
         if self.correct:

@@ -128,7 +128,8 @@ def eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
     rows = [row for row in folder.rows("evaluations") if _may_be_best(row)]
     losses = _comparable_losses(rows, end)
     last: dict[str, Any] = next((row for row in reversed(rows) if row["step"] in losses), {})
-    if any(first.mean is None for first in metrics_in(last)[:1]) and math.isfinite(last["loss_sum"]):
+    has_lost_score = any(first.mean is None for first in metrics_in(last)[:1]) and math.isfinite(last["loss_sum"])
+    if has_lost_score or last.get("count") == 0:
         losses[last["step"]] = min(filter(math.isfinite, losses.values()), default=0.0)
     return losses
 

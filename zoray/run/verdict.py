@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
+from itertools import islice, pairwise
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
@@ -31,8 +32,9 @@ _LEAST_RISE = 0.01
 _LEAST_SAMPLES = 8
 """Number of samples from which a spread of 0 is believed. Fewer rewards may well be equal by chance."""
 
+_FIRST_STEPS = 3
 _LAST_STEPS = 10
-"""Number of training losses that stand for the end of a run without held-out data."""
+"""Numbers of training losses that stand for the start and the end of a run without held-out data."""
 
 
 class Fault(NamedTuple):
@@ -52,9 +54,11 @@ def fault_of(folder: RunFolder, metric: Metric, end: int, takes_best: bool) -> F
         return fault
     rows = _evaluations(folder, end)
     if 0 not in rows or len(rows) == 1:
-        return _risen_training_loss(folder) if metric == LOSS else None
+        return _risen_training_loss(folder) if metric == LOSS else _fallen_training_reward(folder, metric)
     base = rows[0]
     last = rows[max(rows)]
+    if fault := _ruined_score(rows, takes_best):
+        return fault
     if _scores_higher(last, base) or not _is_clearly_worse(_evaluation(last), _evaluation(base)):
         return None
     best = best_of(eval_losses(folder, end))
@@ -65,6 +69,21 @@ def fault_of(folder: RunFolder, metric: Metric, end: int, takes_best: bool) -> F
         f"{last['step']}, and {metric.value(_evaluation(base).loss):.4f} before"
     )
     return Fault(what, "start a new run with a lower learning_rate, or with fewer steps if the training loss fell")
+
+
+def _ruined_score(rows: dict[int, Row], takes_best: bool) -> Fault | None:
+    """Return a fault if the first of `task.metrics` is clearly below step 0's, at each step that may be the result."""
+    firsts = {step: sums for step, row in rows.items() for sums in metrics_in(row)[:1] if sums.mean is not None}
+    last = max(rows)
+    if not {0, last} <= firsts.keys() or (takes_best and _is_trained(rows[0])):
+        return None
+    as_losses = {step: Evaluation(-sums.total, sums.square_total, sums.count) for step, sums in firsts.items()}
+    if not all(
+        _is_clearly_worse(as_losses[step], as_losses[0]) for step in (firsts.keys() - {0} if takes_best else [last])
+    ):
+        return None
+    what = f"the run ends clearly worse than it began: {firsts[last].text} at step {last}, and {firsts[0].text} before"
+    return Fault(what, "check that the training data show what this score asks for, or lower the learning_rate")
 
 
 def start_is_best(folder: RunFolder, end: int, best: int) -> bool:
@@ -162,6 +181,29 @@ def _risen_training_loss(folder: RunFolder) -> Fault | None:
     what = (
         f"the run ends clearly worse than it began: training loss {mean:.4f} in the last {len(rows)} steps, and "
         f"{first['loss']:.4f} in the first"
+    )
+    return Fault(what, "start a new run with a lower learning_rate")
+
+
+def _fallen_training_reward(folder: RunFolder, metric: Metric) -> Fault | None:
+    """Compare the last steps with the first three. A reward that has collapsed has no noise left, so theirs counts."""
+    first = list(islice(folder.scan("steps"), _LAST_STEPS))
+    if len(first) < _LAST_STEPS or first[0]["step"]:
+        return None
+    early = [row["loss"] for row in first if math.isfinite(row["loss"])]
+    later = (row["loss"] for row in folder.scan("steps", 1 << 16) if row["step"] >= _FIRST_STEPS)
+    late = deque(filter(math.isfinite, later), _LAST_STEPS)
+    if len(early) < _LAST_STEPS or len(late) < _LAST_STEPS:
+        return None
+    noise = max(stdev(late), math.sqrt(fmean((after - before) ** 2 for before, after in pairwise(early)) / 2))
+    base = fmean(early[:_FIRST_STEPS])
+    mean = fmean(late)
+    error = noise * math.sqrt(1 / _FIRST_STEPS + 1 / _LAST_STEPS)
+    if not (_matters(mean, base) and _is_no_chance(mean - base, error, _LAST_STEPS)):
+        return None
+    what = (
+        f"the run ends clearly worse than it began: training {metric.text(mean)} in the last {_LAST_STEPS} steps, and "
+        f"{metric.value(base):.4f} in the first {_FIRST_STEPS}"
     )
     return Fault(what, "start a new run with a lower learning_rate")
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zoray.data.chat.messages import is_chat
 from zoray.data.encoders import is_built_in, make_encoder
+from zoray.data.encoders.formatted import has_turns
 from zoray.data.encoders.supervised import tokenize_texts
 from zoray.data.forms import files_by_form
 from zoray.data.held_out import needs_other_columns, rows_of_side
@@ -80,11 +81,11 @@ def mean_tokens(config: RunConfig, files: list[File], enough: float) -> dict[int
 
 
 def has_documents(task: TaskSection, files: list[File]) -> bool:
-    """Return whether files of one form have plain documents, as their first row tells."""
+    """Return whether files of one form have plain documents that are packed, as their first row tells."""
     if not isinstance(task, CausalLMTask) or task.prompt is not None:
         return False
     cells, _ = next(read_rows(files, task.columns))
-    return _is_document(task, cells)
+    return _is_document(task, cells) and ("packed_chats" in task.accept or not has_turns(_text(task, cells)))
 
 
 def _by_rows(task: TaskSection, files: list[File], enough: float) -> tuple[float, bool]:

@@ -60,6 +60,22 @@ _STORED_INPUT = re.compile(rf".*/({INPUTS}/\w+-[0-9a-f]{{16}}(\.\w+)?)")
 
 OfMachines = Callable[[Mapping[str, Any]], Mapping[str, Any]]
 
+_FROM_LENGTH = frozenset(
+    [
+        "max_steps",
+        "expected_examples",
+        "batch_size",
+        "per_pass_batch_size",
+        "learning_rate",
+        "warmup_steps",
+        "warmup_ratio",
+        "max_eval_samples",
+        "eval_steps",
+        "save_steps",
+    ]
+)
+"""Keys whose defaults follow from the number of examples."""
+
 
 class RunFile:
     """A run file, checked as far as is possible without the data and the model. `complete` reads those.
@@ -115,7 +131,23 @@ def open_keys(file: RunFile, config: RunConfig) -> dict[str, None]:
 
 def keys_to_send(file: RunFile, config: RunConfig) -> dict[str, Any]:
     """Return the keys of the run file that a cluster's head gets, as JSON values."""
-    return without_parents_keys(keys_for_cluster(config) | open_keys(file, config), file.given)
+    keys = keys_for_cluster(config) | open_keys(file, config)
+    if file.given.get("max_steps") is None and _counts_tokens_elsewhere(config):
+        keys = {key: value for key, value in keys.items() if key not in _FROM_LENGTH or key in file.given}
+    return without_parents_keys(keys, file.given)
+
+
+def _counts_tokens_elsewhere(config: RunConfig) -> bool:
+    """Return whether an epoch's length may follow from a tokenizer that only the cluster has."""
+    from zoray.model.weights.source import find
+
+    if config.task.kind != "causal_lm" or config.expected_examples is None:
+        return False
+    try:
+        find(config.model_keys, weights=False)
+    except ModelError:
+        return True
+    return False
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:

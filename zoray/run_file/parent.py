@@ -16,7 +16,7 @@ from zoray.schema import RunConfig
 TakeParent = Callable[[Mapping[str, Any]], Mapping[str, Any]]
 """A function from the unchecked keys of a run file to the keys that its parent decides."""
 
-_FROM_MODEL = ("model", "learning_rate", "warmup_steps")
+_FROM_MODEL = ("model", "learning_rate", "warmup_steps", "warmup_ratio")
 """Keys whose defaults depend on the parent."""
 
 

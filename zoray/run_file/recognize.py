@@ -20,6 +20,7 @@ from pydantic import ValidationError
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.plurals import counted, in_steps
 from zoray.run_file.column_forms import PREFERENCES, TaskKeys
+from zoray.run_file.large_data import larger_sizes
 from zoray.run_file.row_length import fill_in_length
 from zoray.run_file.small_data import batch_for_few_examples, least_steps, rate_factor_for_repeats
 from zoray.run_file.yaml12 import Keys
@@ -94,8 +95,18 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
         _fill_in_steps(data, where)
     elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
         _log.warning("the run has %s: max_steps wins over num_train_epochs", in_steps(data["max_steps"]))
+    _fill_in_sizes(data)
     if data.get("learning_rate") is None:
         _fill_in_rate(data, where, head)
+
+
+def _fill_in_sizes(data: dict[str, Any]) -> None:
+    """Let a linear probe read the whole table, and a long run evaluate on more rows."""
+    if hiding_key(data):
+        return
+    with suppress(ValidationError, DataError, ModelError):  # the run reports it
+        config = RunConfig.model_validate(data)
+        data |= {key: size for key, size in larger_sizes(config).items() if key not in data}
 
 
 def _do_without_data(data: dict[str, Any], where: Where) -> None:
@@ -319,7 +330,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         steps = "1 step is" if data["max_steps"] == 1 else f"{data['max_steps']} steps are"
         _log.warning("%s %s%g %s, at %s per step", steps, about, epochs, "epoch" if epochs == 1 else "epochs", per_step)
         return
-    if (least := least_steps(config)) > data["max_steps"]:
+    if (least := least_steps(config, data["max_steps"])) > data["max_steps"]:
         text = "max_steps is not given: %d is the least for this recipe, since one epoch has only %s"
         _log.warning(text, least, in_steps(data["max_steps"]))
         data["max_steps"] = least

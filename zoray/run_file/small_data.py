@@ -1,6 +1,7 @@
 """The defaults of a run on few examples. With the usual ones, it ends before it has learned much.
 
 benchmarks/learning/chats.py measures AdamW's batch, and benchmarks/spsa/few_examples.py the rules of `calibrated`.
+benchmarks/learning/short_runs.py measures the least steps.
 """
 
 from __future__ import annotations
@@ -18,6 +19,10 @@ _FEW_EXAMPLES = 256
 
 SMALL_BATCH = 8
 
+_LEAST_STEPS = 32
+_MOST_EPOCHS = 8
+"""A short run is lengthened to those steps, unless it would read its examples more often than this."""
+
 _LEAST_CALIBRATED_STEPS = 100
 _FEW_EXAMPLES_PER_WORD = 32
 
@@ -30,9 +35,14 @@ def batch_for_few_examples(config: RunConfig, written: Mapping[str, Any], exampl
     return {"batch_size": SMALL_BATCH} if is_measured and is_open and examples < _FEW_EXAMPLES else {}
 
 
-def least_steps(config: RunConfig) -> int:
+def least_steps(config: RunConfig, of_epoch: int) -> int:
     """Return the fewest steps of a run that gives neither `max_steps` nor `num_train_epochs`."""
-    return _LEAST_CALIBRATED_STEPS if _calibrated_words(config) else 1
+    if _calibrated_words(config):
+        return _LEAST_CALIBRATED_STEPS
+    is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw"
+    is_calibrated = config.trainable_name == "calibrated" and config.method == "grouped"
+    is_measured = (is_adamw or is_calibrated) and config.loss == "likelihood" and not config.reward_names
+    return min(_LEAST_STEPS, _MOST_EPOCHS * of_epoch) if is_measured else 1
 
 
 def rate_factor_for_repeats(config: RunConfig, examples: float, read: int) -> float:

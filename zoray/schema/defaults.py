@@ -166,7 +166,8 @@ def _wide_passes(given: Keys, defaults: Keys) -> Keys:
 
 HEAD: Table = [
     ("no privacy", {"method": "bold_driver", "epsilon": 1e-3, "max_steps": 100}),
-    # Directions cost no forward pass of the model. A probe learns from passes x batch size examples: 2,048.
+    # Directions cost no forward pass of the model. A probe learns from passes x batch size examples. A run file
+    # raises these 2,048 to all its rows.
     ("no privacy", {"directions": 256, "directions_per_pass": 32, "per_direction_batch_size": 256}),
     ("no privacy", _wide_passes),
 ]

@@ -388,7 +388,10 @@ class TopLevelKeys(Section):
         ge=1,
     )
     max_eval_samples: int | None = key(
-        200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
+        200,
+        "Held-out examples per evaluation, a fixed random sample; `null`: all. The default rises to what costs 5 % of "
+        "the run. `zoray eval` uses all.",
+        ge=1,
     )
     load_best_model_at_end: bool = key(
         True,

@@ -30,7 +30,11 @@ def numerals(count: int) -> list[str]:
 
 
 def number_classes(
-    labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str]
+    labels: list[LabelCount],
+    declared: list[str] | None,
+    trained: list[str] | None,
+    warnings: list[str],
+    takes_any_numbers: bool = False,
 ) -> Numbering:
     """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
@@ -39,6 +43,7 @@ def number_classes(
         declared: Names of a `ClassLabel` in the data files.
         trained: Classes of the checkpoint's head.
         warnings: List to which warnings are appended.
+        takes_any_numbers: Whether numbers stand for the checkpoint's classes also if they cover only some.
 
     Raises:
         DataError: A label is missing, is a score, or is no number of a declared class.
@@ -46,7 +51,7 @@ def number_classes(
     if trained:
         numbering = _from_checkpoint_names(labels, declared, trained)
         if numbering is None and not declared:
-            numbering = _from_checkpoint_numbers(labels, trained, warnings)
+            numbering = _from_checkpoint_numbers(labels, trained, warnings, takes_any_numbers)
         if numbering is not None:
             return numbering
     return _from_declared(labels, declared) if declared else _from_labels(labels, warnings)
@@ -85,13 +90,18 @@ def _from_checkpoint_names(
     return Numbering(_without_placeholders(trained), by_name | by_label)
 
 
-def _from_checkpoint_numbers(labels: list[LabelCount], trained: list[str], warnings: list[str]) -> Numbering | None:
-    """Return the classes of a trained head, if every label is the number of one."""
+def _from_checkpoint_numbers(
+    labels: list[LabelCount], trained: list[str], warnings: list[str], takes_any: bool
+) -> Numbering | None:
+    """Return the classes of a trained head, if the labels are their numbers."""
     values = {label.text: integer(label_key(label.text)) for label in labels}
     used = set(values.values())
     class_values = _leading_numbers(trained)
     if not used <= set(class_values):
         class_values = list(range(len(trained)))
+        # Of "negative", "neutral" and "positive", the labels 0 and 1 hardly mean the first two.
+        if len(used) < len(trained) and not (takes_any or _are_placeholders(trained)):
+            return None
     if not used <= set(class_values):
         return None
     if not _are_placeholders(trained):

@@ -12,6 +12,7 @@ from zoray.data.class_labels.label_counts import LabelCount, count_labels, label
 from zoray.data.class_labels.label_sets import several_labels
 from zoray.data.forms import files_by_form
 from zoray.data.labels import integer, is_missing, label_key, no_label, spelling
+from zoray.data.oddities import accepts
 from zoray.data.source import class_names, find_files
 from zoray.errors import DataError, shorten
 from zoray.model.weights.heads import checkpoint_classes
@@ -112,7 +113,8 @@ def read_classes(config: DataConfig) -> Classes:
             declared = trained or class_numbering.numerals(width)
     if not declared:
         _check_single_labels(config, labels, trained or [], warnings)
-    numbering = class_numbering.number_classes(labels, declared, trained, warnings)
+    takes_any = accepts(config, "model_classes") or bool(width)
+    numbering = class_numbering.number_classes(labels, declared, trained, warnings, takes_any)
     classes = with_rows(numbering, labels, where)
     classes.vectors = width is not None
     warnings += _spelling_warnings(classes, labels) + _size_warnings(classes, labels)

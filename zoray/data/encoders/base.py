@@ -18,6 +18,7 @@ from zoray.data.chat.template import ChatTemplate, Rendered
 from zoray.data.chat.turns import excerpt, is_of_assistant
 from zoray.data.encoders.useless_rows import counting_blank
 from zoray.data.held_out import rows_of_side
+from zoray.data.oddities import refusing_doubts
 from zoray.data.prompting import VARIABLES, divides_at_prompt, own_template, template_of
 from zoray.data.readers.missing_column import naming_keys
 from zoray.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
@@ -118,7 +119,7 @@ class Encoder(Generic[_Section]):
             files,
             needed,
             self.reads_all_columns or self.keeps_all_columns,
-            warn=warn,
+            warn=refusing_doubts(self._config, warn),
             keep_empty=keeps_empty_rows(self.task),
             see=None if may_use_any else unused.see,
         )

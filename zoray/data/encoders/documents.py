@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zoray.data.chat.messages import is_chat
 from zoray.data.chat.turns import excerpt
-from zoray.data.source import CONTINUED, Row
+from zoray.data.source import CONTINUED, Cells, Row
 from zoray.data.tokens import Example, common_tokens, token_ids, without_second_bos
 from zoray.errors import DataError
 
@@ -178,3 +178,8 @@ def _end_of_piece(text: str, start: int) -> int:
         if match := pattern.search(text, start + _PIECE, start + 2 * _PIECE):
             return match.start()
     return start + _PIECE
+
+
+def is_whole(cells: Cells) -> bool:
+    """Return whether a row of `Documents.split` is a whole document, and no piece of one."""
+    return not (cells.get(_CONTEXT) or cells.get(CONTINUED))

@@ -43,11 +43,16 @@ def checking_first(
     yield from rows
 
 
+def has_turns(text: str) -> bool:
+    """Return whether a text has the header of an assistant's turn."""
+    return any(header.search(text, 0, _CHARACTERS) for header in (_TEMPLATE_HEADER, _WORDED_HEADER))
+
+
 def of_document(encoder: Encoder, text: str) -> Iterator[str]:
     """Yield the faults of a text that is packed."""
     start = text[:_CHARACTERS]
-    if _TEMPLATE_HEADER.search(start) or _WORDED_HEADER.search(start) or encoder.is_formatted(start):
-        what = "Texts are packed, and trained on all tokens, also those of the user's prompts."
+    if has_turns(start) or encoder.is_formatted(start):
+        what = "Texts are trained on all tokens, also those of the user's prompts."
         yield f"the text is a formatted chat. {what} {_AS_MESSAGES}"
     elif encoder.task.chat:
         yield f"task.chat has no effect on texts without a prompt: they are trained on all tokens. {_AS_MESSAGES}"

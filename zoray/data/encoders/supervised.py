@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
+from operator import not_
 from typing import TYPE_CHECKING, Any
 
 from zoray.data import DataConfig
@@ -14,9 +16,18 @@ from zoray.data.chat.turns import read_range_flags
 from zoray.data.class_labels.classes import Classes
 from zoray.data.encoders import formatted, refusals
 from zoray.data.encoders.base import Encoder, Pair, Verbatim, with_end
-from zoray.data.encoders.documents import Documents
+from zoray.data.encoders.documents import Documents, is_whole
 from zoray.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
-from zoray.data.encoders.useless_rows import FAULT, LONG_CHAT, counting_blank, counting_empty, fault_note
+from zoray.data.encoders.useless_rows import (
+    EMPTY_COMPLETION,
+    FAULT,
+    LONG_CHAT,
+    counting_blank,
+    counting_empty,
+    fault_note,
+    is_empty_completion,
+)
+from zoray.data.oddities import accepts
 from zoray.data.prompting import template_text
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import Example, chunks, clipped, without_frame
@@ -44,6 +55,8 @@ class CausalEncoder(Encoder[CausalLMTask]):
         self._documents = Documents(tokenizer, self.task.text_column)
         self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
         self._template_text = template_text(config, tokenizer)
+        self._trains_empty = accepts(config, "empty_completions")
+        self._packs_chats = accepts(config, "packed_chats")
         self._warn_of_rest: Callable[[str], None] | None = None
 
     @property
@@ -54,7 +67,8 @@ class CausalEncoder(Encoder[CausalLMTask]):
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
         """Yield the rows, and long documents in pieces."""
         rows = super().read(files, warn, held_out)
-        rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
+        if self._trains_empty:
+            rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
         rows = noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
         if self.task.prompt is not None:
             return rows
@@ -68,15 +82,33 @@ class CausalEncoder(Encoder[CausalLMTask]):
             if self.task.prompt is None and self._documents.is_document(first_cells[self.task.text_column]):
                 if self.seq2seq:
                     raise self.needs_pairs(first_place)
-                yield from ({"tokens": tokens} for tokens in self._documents.tokenize(chunk))
+                yield from map(self._document, chunk, self._documents.tokenize(chunk))
             else:
-                items = [self._pair_or_chat(*row) for row in chunk]
+                kept, empty = self._without_empty(chunk)
+                yield from ({"tokens": [], FAULT: fault_note(EMPTY_COMPLETION, "", place)} for place in empty)
+                items = [self._pair_or_chat(*row) for row in kept]
                 for item, examples in zip(items, self.encode_mixed(items), strict=True):
                     for example in examples:
                         if self.task.skip_long_chats and isinstance(item, Chat) and example["cut"][0]:
                             yield {**example, FAULT: fault_note(LONG_CHAT, "", item.place)}
                         else:
                             yield example
+
+    def _document(self, row: Row, tokens: list[int]) -> Example:
+        """Return a document to be packed. A formatted chat is an example of its own: a cut would part it."""
+        cells, _ = row
+        if self._packs_chats or not (is_whole(cells) and formatted.has_turns(cells[self.task.text_column])):
+            return {"tokens": tokens}
+        if len(tokens) > self.task.max_length:
+            return {"tokens": tokens, "cut": [1]}  # the default length covers it, unless the model's context does not
+        return {"tokens": tokens, "start": [0], "cut": [0]}
+
+    def _without_empty(self, rows: list[Row]) -> tuple[list[Row], list[str]]:
+        """Return the rows that are trained, and the places of those whose completion says nothing."""
+        has_prompt = self.task.prompt is not None
+        column = self.task.text_column
+        empty = [not self._trains_empty and is_empty_completion(row[0][column], has_prompt, row[1]) for row in rows]
+        return list(compress(rows, map(not_, empty))), [place for _, place in compress(rows, empty)]
 
     def finish(self, examples: Iterable[Example]) -> Iterator[Example]:
         """Pack documents."""

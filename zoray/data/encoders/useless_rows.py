@@ -27,6 +27,7 @@ SAME_TOKENS = "the tokenizer or the chat template removes the difference"
 ALL_EQUAL = "the same tokens in all choices"
 TIE = "the same tokens in the right choice and in a wrong one"
 EMPTY_CHOICE = "an empty right choice"
+EMPTY_COMPLETION = "an empty completion"
 LONG_CHAT = "a chat that is longer than task.max_length"
 
 _SAYS_NOTHING = "They teach the model to say nothing: remove them, unless you mean that."
@@ -34,6 +35,7 @@ _SAYS_NOTHING = "They teach the model to say nothing: remove them, unless you me
 _ADVICE = {
     ALL_EQUAL: "No choice can be preferred to another: correct or remove them",
     TIE: "The right choice cannot win: correct or remove them",
+    EMPTY_COMPLETION: "To teach the model to say nothing, add empty_completions to the list task.accept",
     LONG_CHAT: "Shorten them, or take a model with a longer context",
     EMPTY_CHOICE: _SAYS_NOTHING.removesuffix("."),
 }
@@ -54,12 +56,12 @@ def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool) -> 
     """Yield examples without their `FAULT`. Warn when they end, or when the caller has read enough.
 
     Held-out examples whose choices are all equal are left out: they would score the same for every model. So are
-    long chats, on both sides.
+    long chats and empty completions, on both sides.
 
     Raises:
         DataError: No example is left.
     """
-    left_out = {LONG_CHAT: " They are left out."}
+    left_out = dict.fromkeys((LONG_CHAT, EMPTY_COMPLETION), " They are left out.")
     if held_out:
         left_out[ALL_EQUAL] = " Evaluations leave them out."
     counts: dict[str, Counter[str]] = {}
@@ -122,7 +124,9 @@ def counting_unknown(examples: Iterable[Example], tokenizer: Any, warn: Warn, he
 def counting_empty(rows: Iterator[Row], column: str, has_prompt: bool, warn: Warn) -> Iterator[Row]:
     """Yield the rows unchanged, and warn of empty completions."""
     what = f"an empty completion in the column {column}"
-    return _counting(rows, lambda cells, place: _is_empty(cells[column], has_prompt, place), what, _SAYS_NOTHING, warn)
+    return _counting(
+        rows, lambda cells, place: is_empty_completion(cells[column], has_prompt, place), what, _SAYS_NOTHING, warn
+    )
 
 
 def counting_blank(rows: Iterator[Row], columns: Sequence[str], warn: Warn, all_may: bool = False) -> Iterator[Row]:
@@ -164,7 +168,8 @@ def _counting(
             warn(f"{faulty:,} of {read:,} rows have {what}; the first is {first}. {advice}")
 
 
-def _is_empty(cell: Any, has_prompt: bool, place: str) -> bool:
+def is_empty_completion(cell: Any, has_prompt: bool, place: str) -> bool:
+    """Return whether a completion, or a turn of a chat that is trained, says nothing."""
     if not is_chat(cell):
         return has_prompt and isinstance(cell, str) and not cell.strip()
     if not _BLANK_VALUE.search(str(cell)):

@@ -11,6 +11,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, NamedTuple, Self
 
+from zoray.data.oddities import Doubt
 from zoray.data.readers.bad_rows import KEEPS_BAD_ROWS, BadRow, bad_row
 from zoray.data.readers.columns import (
     HEADER_ROWS,
@@ -140,10 +141,9 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
             parts = list(filter(str.strip, layout.delimiter.join(row).splitlines()))
             if len(parts) > 1 and all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
                 warned = True
-                warn(
-                    f"{lines.place()} look like rows, but were read as one, because a cell runs from one quotation "
-                    f"mark to the next. {_QUOTING_ADVICE}"
-                )
+                why = "because a cell runs from one quotation mark to the next"
+                what = f"{lines.place()} look like rows, but were read as one, {why}. {_QUOTING_ADVICE}"
+                warn(Doubt.of("quoted_rows", what))
         yield row
         lines.end_row()
 

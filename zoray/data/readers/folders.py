@@ -9,6 +9,7 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any
 
+from zoray.data.oddities import Doubt
 from zoray.data.readers.columns import Warn
 from zoray.data.readers.streams import CODECS, suffix
 from zoray.errors import DataError, reason, shorten
@@ -56,9 +57,27 @@ def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) 
     if not files:
         raise _no_files(path, left_out, formats)
     _require_one_split(files, path)
-    if left_out:
-        warn(f"{stores.shown(path)}: left out: {shorten(left_out)}. Read: {shorten([file.name for file in files])}.")
+    what = f"{stores.shown(path)}: left out: {shorten(left_out)}. Read: {shorten([file.name for file in files])}."
+    if is_folder and (lost := _with_data(path, left_out, files, formats)):
+        advice = f"Name the files to read, or a pattern such as {stores.shown(path).rstrip('/')}/{lost}."
+        warn(Doubt.of("part_of_folder", f"{what} {advice}"))
+    elif left_out:
+        warn(what)
     return files
+
+
+def _with_data(path: str, left_out: list[str], read: list[File], formats: Collection[str]) -> str | None:
+    """Return a pattern for data among what is left out of a folder, or None. A table's other format has the same."""
+    stems = {_stem(file).rpartition("/")[2] for file in read}
+    for name in left_out:
+        is_folder = name.endswith("/")
+        names = [file.name for file in stores.list_files(f"{path.rstrip('/')}/{name[:-1]}")] if is_folder else [name]
+        for one in names:
+            is_copy = not is_folder and one.lower().removesuffix(suffix(one)) in stems
+            is_about_data = _is_hidden(one) or one in _METADATA_FILES or _DOCUMENTATION.match(one)
+            if suffix(one) in formats and not (is_copy or is_about_data):
+                return f"{'**/' * is_folder}*{suffix(one)}"
+    return None
 
 
 def _choose(listed: list[File], formats: Collection[str]) -> list[File]:

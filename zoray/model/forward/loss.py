@@ -18,6 +18,9 @@ from zoray.ledger.evaluation import NO_CLASS, ClassCounts, Evaluation
 from zoray.model.forward.batch import Batch, in_parts
 from zoray.spsa.methods.base import total
 
+LOST = -1
+"""The count of a held-out row whose reward has failed. Its whole evaluation then has no score."""
+
 
 @dataclass(frozen=True, slots=True)
 class RowLosses:
@@ -81,6 +84,8 @@ class RowLosses:
 
     def summary(self) -> Evaluation:
         """Return the sums that an evaluation reports, over the rows that have a target."""
+        if (self.counts == LOST).any():
+            return Evaluation(math.nan, math.nan, 0)
         losses = (self.sums / self.counts)[self.counts > 0]
         correct = None if self.correct is None else int(self.correct.sum())
         score = None if self.scores is None else float(self.scores.sum())

@@ -11,7 +11,7 @@ from torch import nn
 
 from zoray.errors import ConfigError, ModelError, shorten
 from zoray.model.weights.diagnosis import advice_for_missing, cause_in_model
-from zoray.model.weights.masked import is_masked
+from zoray.model.weights.masked import bidirectional_error, is_masked
 from zoray.model.weights.seq2seq import check_seq2seq, is_seq2seq
 from zoray.schema.replica_keys import ModelKeys
 
@@ -44,11 +44,7 @@ def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
         raise ModelError(what, where="model and task.kind", advice=advice)
     bidirectional = type(settings) in AutoModelForMaskedLM._model_mapping and not settings.is_encoder_decoder
     if config.task.architecture == "causal" and bidirectional and getattr(settings, "is_decoder", None) is False:
-        raise ModelError(
-            f"{config.model} ({settings.model_type}) is bidirectional: each token would see the one it is to predict.",
-            where="model and task.kind",
-            advice="Use task.kind classification, without a prompt or with a <mask> in it, or a decoder such as GPT-2.",
-        )
+        raise bidirectional_error(config, settings.model_type)
 
 
 def require_weights(config: ModelKeys, model: Any, missing: list[str], unexpected: Collection[str] = ()) -> None:

@@ -25,6 +25,21 @@ def is_masked(config: ModelKeys) -> bool:
     return type(task) is LabelWordsTask and bool(MASK.search(task.prompt)) and _has_masked_class(config)
 
 
+def refuse_encoder(config: ModelKeys) -> None:
+    """Raise ModelError if an encoder is to predict next tokens. It needs no torch."""
+    if config.task.architecture == "causal" and not is_masked(config) and _has_masked_class(config):
+        raise bidirectional_error(config, read_config(config)["model_type"])
+
+
+def bidirectional_error(config: ModelKeys, model_type: str) -> ModelError:
+    """Return the error for an encoder in a task of a decoder."""
+    return ModelError(
+        f"{config.model} ({model_type}) is bidirectional: each token would see the one it is to predict.",
+        where="model and task.kind",
+        advice="Use task.kind classification, without a prompt or with a <mask> in it, or a decoder such as GPT-2.",
+    )
+
+
 def check_mask(config: ModelKeys) -> None:
     """Raise ConfigError unless a masked language model's prompt for label words has exactly one mask."""
     task = config.task

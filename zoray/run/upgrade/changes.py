@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, get_args
 
 from zoray.data.labels import label_key
 from zoray.ledger.header import Header
 from zoray.schema.prompt import MASK
+from zoray.schema.tasks.base import Oddity
 from zoray.schema.traits import Trait
 from zoray.system.release import FORMAT
 
@@ -110,6 +111,8 @@ def upgrade_config(keys: dict[str, Any], header: Header | None) -> None:
         else:
             keys[key] = value
     keys["format"] = FORMAT
+    if isinstance(task := keys.get("task"), dict):
+        task["accept"] = list(get_args(Oddity))  # it has trained on them
     if stored_format is not None:
         return
     for name in _RULES:

@@ -97,6 +97,10 @@ class RunKeys(Protocol):
         """Return the names of all that scores completions."""
 
 
+Oddity = Literal["empty_completions", "quoted_rows", "part_of_folder", "model_classes", "packed_chats"]
+"""Something in the data that is a mistake far more often than not."""
+
+
 class TaskSection(Section):
     """The keys of every task."""
 
@@ -147,6 +151,11 @@ class TaskSection(Section):
     score_trained_rows: bool = key(
         False,
         "Score the held-out rows that are also training rows, or have their prompt. Otherwise they are left out.",
+    )
+    accept: list[Oddity] = key(
+        [],
+        "What is meant as it is in your data, where a run would otherwise refuse them or read them otherwise: "
+        "`empty_completions`, `quoted_rows`, `part_of_folder`, `model_classes`, `packed_chats` (docs/data.md).",
     )
     metrics: list[str] = key(
         [],

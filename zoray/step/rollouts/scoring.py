@@ -13,7 +13,7 @@ from statistics import pstdev
 import torch
 
 from zoray.ledger.evaluation import CompletionReport
-from zoray.model.forward.loss import RowLosses
+from zoray.model.forward.loss import LOST, RowLosses
 from zoray.shards.sweeps import Sweeps
 from zoray.step.rollouts.episodes import Episode, OnEnd
 from zoray.step.rollouts.scorer import Scorer
@@ -24,6 +24,10 @@ _log = logging.getLogger(__name__)
 
 Play = Callable[[float, bool], list[Episode]]
 """Plays the episodes of a batch at a temperature. With True, the model plays without its adapter."""
+
+_DOES_NOT_APPLY = "returned None"
+_OTHER_TASK = "task.environment gave the base model another task, so no judge compares the two"
+"""The reasons for a missing reward that are no failure."""
 
 _MAX_REASONS = 20
 """Maximum number of different failures in one report."""
@@ -48,6 +52,7 @@ class Scoring:
     texts: list[str] = field(default_factory=list)
     sums: CompletionSums = field(default_factory=CompletionSums)
     report: CompletionReport = field(default_factory=CompletionReport)
+    _has_failed: bool = field(default=False, init=False)
     processes: Sweeps = field(default_factory=Sweeps)
 
     @property
@@ -114,7 +119,15 @@ class Scoring:
         return as_losses(rewards.tolist())
 
     def held_out(self, play: Play, temperature: float, device: torch.device) -> RowLosses:
-        """Return the losses of an evaluation: negative rewards, or if scorers compare, negative win rates."""
+        """Return the losses of an evaluation: negative rewards, or if scorers compare, negative win rates.
+
+        If a scorer has failed, the evaluation is lost: the mean of the other answers would flatter the model.
+        """
+        self._has_failed = False
+        losses = self._held_out(play, temperature, device)
+        return replace(losses, counts=torch.full_like(losses.counts, LOST)) if self._has_failed else losses
+
+    def _held_out(self, play: Play, temperature: float, device: torch.device) -> RowLosses:
         self.start(self._rewarding, device)
         if self.is_dense:  # it estimates a KL, which takes sampled tokens
             return as_losses(self.rewards(play(self.temperature, False)))
@@ -133,7 +146,7 @@ class Scoring:
         ]
         for row, pair in enumerate(zip(own, of_base, strict=True)):
             if not isinstance(rates[row], str) and len(_comparable(pair, [0, 1])) > 1:
-                rates[row] = "task.environment gave the base model another task, so no judge compares the two"
+                rates[row] = _OTHER_TASK
         others = self._summed([scorer for scorer in self._rewarding if not scorer.compares], own, 1)
         losses = as_losses(self._noted(own, rates))
         scores = torch.tensor([0.0 if isinstance(other, str) else other for other in others], dtype=torch.float64)
@@ -176,6 +189,7 @@ class Scoring:
         self.sums.count_episodes(episode.sums for episode in episodes)
         self.sums.tokens += sum(sum(episode.mask) for episode in episodes)
         reasons = [result for result in results if isinstance(result, str)]
+        self._has_failed = any(not reason.endswith((_DOES_NOT_APPLY, _OTHER_TASK)) for reason in reasons)
         rewards = _numbers_in(results)
         report = self.report
         report.answers += len(results)
@@ -204,7 +218,7 @@ def _weighted_sum(scorers: Sequence[Scorer], results: Sequence[Result]) -> Resul
             terms.append(scorer.weight * result)
         elif result != NO_REWARD:
             return result if result.startswith(scorer.name) else f"{scorer.name}: {result}"
-    return math.fsum(terms) if terms else f"{', '.join(scorer.name for scorer in scorers)} returned None"
+    return math.fsum(terms) if terms else f"{', '.join(scorer.name for scorer in scorers)} {_DOES_NOT_APPLY}"
 
 
 def _numbers_in(results: Sequence[Result]) -> list[float]:
