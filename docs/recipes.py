@@ -32,8 +32,9 @@ A recipe is one line of the run file. It chooses the method, what is trained, an
 - `trainable: head`, for a quick classifier.
 
 The tables show what a file with only that line, `model` and `task` resolves to, for {_ROWS} rows and a model with the
-hidden size {_HIDDEN_SIZE:,}. `max_steps` is one epoch, except with `head`, and at least 100 for `calibrated` with
-label words. The learning rates of `adamw` and `calibrated` fall in longer runs.
+hidden size {_HIDDEN_SIZE:,}. `max_steps` is one epoch, except with `head`. A small table gets 32 steps, or eight
+epochs if those are fewer, unless the model has a classification head. `calibrated` with label words gets at least 100.
+The learning rates of `adamw` and `calibrated` fall in longer runs.
 
 Writing one of these values into the file changes no other. The exception is in a run whose batch grows: a `max_steps`
 that you write [counts progress](scaling.md), and no longer the examples of one epoch.

@@ -134,9 +134,9 @@ class StoppedAtStart(ZorayError):
 
 
 def reason(error: BaseException) -> str:
-    """Return the first line of an error's text without its period, or the error's type if it has no text."""
+    """Return the first line of an error's text without its period or raw escapes, or else the error's type."""
     lines = str(error).strip().splitlines() or [type(error).__name__]
-    text = lines[0].rstrip(". ")
+    text = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in lines[0].rstrip(". "))
     return text if len(text) <= 300 else text[:297] + "..."
 
 

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
@@ -71,5 +72,8 @@ def explained(error: BaseException, who: str, traced: BaseException | None = Non
     if isinstance(error, ZorayError):
         return error
     _log.error("%s failed", who, exc_info=traced or error)
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        advice = "free space in the run's output_dir, and in ZORAY_CACHE and the temporary folder of that machine"
+        return RunError(f"{who} has met a full disk.", where=str(error.filename or ""), advice=advice)
     advice = "the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on the coordinator's machine"
     return RunError(f"{who} failed: {error!r}.", advice=advice)

@@ -6,7 +6,7 @@ In `intents`, the answer is one of eight intents of Banking77, and must be exact
 one of E2E's descriptions, and the score is the share that are right. Both sides' adapters are merged, and answer
 greedily in transformers, in bfloat16.
 
-For each seed, Zoray runs a file with `model`, `task` and `optimizer: adamw`. TRL then gets that run's CPU time: its
+For each seed, Zoray runs a file with `model`, `task` and `optimizer: adamw` for one epoch. TRL gets its CPU time: its
 rate falls linearly with the time that is left, and it stops with the step that uses it up. It tries three rates on the
 first seed, and keeps the one with the best held-out score. Last, Zoray runs again, with the same batch and as many
 `max_steps` as it had finished in half of TRL's time.
@@ -213,7 +213,7 @@ def measure(name: str, data: Path) -> list[Figure]:
     with run_folder(task, data) as folder:
         batch = load(folder / "run.yaml").batch_size
         for seed in SEEDS:
-            ours = with_zoray(folder, f"seed={seed}")
+            ours = with_zoray(folder, f"seed={seed}", "num_train_epochs=1")
             sides["zoray"].append(score(f"{name}, seed {seed}, Zoray", ours))
             train_trl = partial(with_trl, folder, ours.seconds[-1], seed)
             by_rate = {rate: score(f"TRL at {rate}", train_trl(learning_rate=rate)) for rate in rates}

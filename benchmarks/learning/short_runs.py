@@ -55,8 +55,8 @@ def measure(data: Path, case: str, folder: Path) -> Figure:
     (folder / "train.jsonl").write_text("".join(random.Random(0).choices(lines, k=sized(ROWS, 24))))
     keys = [*keys, f"task.train={folder / 'train.jsonl'}", f"task.eval={data / task / 'validation.jsonl'}"]
     steps, of_epoch = eval_loss([*keys, "num_train_epochs=1"])
-    losses = {f"steps{length}": eval_loss([*keys, f"max_steps={sized(length, 1)}"])[1] for length in LENGTHS}
-    return Figure(case, steps=steps, epoch=of_epoch, **losses)
+    short, medium, long = (eval_loss([*keys, f"max_steps={sized(length, 1)}"])[1] for length in LENGTHS)
+    return Figure(case, steps=steps, epoch=of_epoch, steps16=short, steps32=medium, steps64=long)
 
 
 def main() -> None:

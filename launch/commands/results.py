@@ -57,9 +57,9 @@ def evaluate(
     if read_on_cluster(address, output_dir, "eval", [run], words, env=env):
         return
     from launch.results import evaluate
-    from launch.results.uploaded_metrics import with_uploaded_code
+    from launch.results.uploaded_metrics import with_uploads
 
-    evaluate.evaluate(run, step, as_json, output_dir, with_uploaded_code(overrides or []), _load())
+    evaluate.evaluate(run, step, as_json, output_dir, with_uploads(overrides or []), _load())
 
 
 def answers(
@@ -75,8 +75,9 @@ def answers(
     if read_on_cluster(address, output_dir, "answers", [run], words, env=env):
         return
     from launch.results import evaluate
+    from launch.results.uploaded_metrics import with_uploads
 
-    evaluate.show_answers(run, count, output_dir, overrides or [], _load())
+    evaluate.show_answers(run, count, output_dir, with_uploads(overrides or []), _load())
 
 
 def predict(

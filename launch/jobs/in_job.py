@@ -77,7 +77,7 @@ def with_unpacked_paths(keys: Any) -> Any:
     """Return the keys that `zoray submit` has sent, with the paths at which Ray has unpacked their inputs."""
 
     def moved(text: str) -> str:
-        return _package_among(sys.path) + text if f"{text}/".startswith(f"/{UPLOAD}/") else text
+        return _package_among(sys.path, text) + text if f"{text}/".startswith(f"/{UPLOAD}/") else text
 
     def anchored(path: str) -> str:
         """Keep `.` from meaning the temporary folder of the job's run file."""
@@ -90,10 +90,11 @@ def with_unpacked_paths(keys: Any) -> Any:
     return keys
 
 
-def _package_among(python_path: Sequence[str]) -> str:
-    for folder in python_path:
-        if "py_modules_files" in folder and os.path.isdir(os.path.join(folder, UPLOAD)):
-            return folder
+def _package_among(python_path: Sequence[str], wanted: str = "") -> str:
+    """Return the folder of an unpacked upload. Of several, it is the one with the path `wanted`."""
+    ours = [folder for folder in python_path if "py_modules_files" in folder and os.path.isdir(f"{folder}/{UPLOAD}")]
+    if ours:
+        return max(ours, key=lambda folder: os.path.exists(folder + wanted))
     raise ResourceError("Ray has not unpacked the run's uploaded inputs on this machine.", advice="submit it again")
 
 

@@ -10,7 +10,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path, PurePath
 from typing import Any
@@ -21,7 +21,7 @@ from launch.jobs import environment
 from launch.jobs.advice import WORKING_DIR_KEY
 from launch.jobs.cluster_gpus import keys_on_cluster
 from launch.jobs.code_update import code_at_head, upload_code
-from launch.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, JobServer, entrypoint
+from launch.jobs.job_client import ENDED, FOLDER_KEY, NAME_KEY, STOP_SIGNAL_VARIABLE, Job, JobServer, entrypoint
 from launch.jobs.package import left_out_of, upload_inputs
 from launch.jobs.remote import print_output
 from launch.jobs.room import declared_gpus, room_notes
@@ -44,6 +44,8 @@ from zoray.user_code.copies import imported_files
 
 _HIDDEN_KEY = "zoray_hidden_data"
 """Key in a job's metadata for the paths that its upload has left out, as JSON. `resume` leaves them out too."""
+
+_PORT_KEY = "zoray_metrics_port"
 
 _CODE_KEY = "zoray_code"
 """Key for the folder of the run's modules on the submitting machine. It is empty if that machine has none of them."""
@@ -93,10 +95,21 @@ def submit(
     keys = keys_to_send(run_file, config)
     command = entrypoint("job", "train", name, json.dumps(keys, ensure_ascii=False))
     metadata = _metadata(os.path.join(config.output_dir, name), working_dir, hidden) | {_CODE_KEY: code}
+    if config.metrics_port:
+        metadata[_PORT_KEY] = str(config.metrics_port)
+        _warn_of_taken_port(runs, config.metrics_port)
     notes += room_notes(config, lambda path: server.dashboard.json("GET", path))
     for note in notes + gain_notes(config, config.replicas) + idle_notes(config, config.replicas):
         print(f"note: {note}", file=sys.stderr)
     _start(server, command, metadata, runtime_env, follow)
+
+
+def _warn_of_taken_port(runs: Mapping[str, Job], port: int) -> None:
+    """Name the runs in progress with this `metrics_port`. During a takeover, a new run could take it from them."""
+    for name, job in runs.items():
+        if job["status"] not in ENDED and job["metadata"].get(_PORT_KEY) == str(port):
+            what = f"the run {name} has metrics_port {port} too, and a machine gives it to only one of them"
+            print(f"warning: {what}. Choose another port, or 0 for any free one", file=sys.stderr)
 
 
 def send_inputs(
@@ -165,7 +178,7 @@ def _origins(server: JobServer, folder: str) -> dict[str, str]:
         shorter, longer = sorted((PurePath(path).parts for path in (folder, job["metadata"][FOLDER_KEY])), key=len)
         if job.get("job_id") and longer[-len(shorter) :] == shorter:  # one of the paths may be relative
             last = job["metadata"]
-    return {key: last[key] for key in (_CODE_KEY, _PROJECT_KEY) if key in last}
+    return {key: last[key] for key in (_CODE_KEY, _PROJECT_KEY, _PORT_KEY) if key in last}
 
 
 def _original(code: RunCode, recorded: str | None, working_dir: Path | None) -> Path | None:

@@ -14,6 +14,7 @@ from launch.jobs.in_job import with_unpacked_paths
 from launch.jobs.job_client import JobServer
 from launch.jobs.run_code import CODE_KEY, RunCode, names_code
 from zoray.errors import shorten
+from zoray.run_file.uploads import UPLOAD
 from zoray.schema.tasks.base import FUNCTION
 from zoray.user_code.functions import has_module
 
@@ -41,12 +42,16 @@ def upload_metrics(
     return [f"{CODE_KEY}={place}"], [package]
 
 
-def with_uploaded_code(overrides: Sequence[str]) -> list[str]:
-    """On the head, return a command's overrides with the path at which Ray has unpacked the uploaded modules."""
+def with_uploads(overrides: Sequence[str]) -> list[str]:
+    """On the head, return a command's overrides with the paths at which Ray has unpacked its modules and its rows."""
 
     def unpacked(override: str) -> str:
-        key, _, folder = override.partition("=")
-        moved = with_unpacked_paths({"code": folder})["code"] if key == CODE_KEY else folder
-        return override if moved == folder else f"{key}={json.dumps(moved)}"
+        key, _, value = override.partition("=")
+        has_rows = key == "task.eval" and f'"/{UPLOAD}/' in value
+        if key != CODE_KEY and not has_rows:
+            return override
+        sent = json.loads(value) if has_rows else value
+        moved = with_unpacked_paths({"paths": sent})["paths"]
+        return override if moved == sent else f"{key}={json.dumps(moved)}"
 
     return list(map(unpacked, overrides))

@@ -51,6 +51,7 @@ ARGUMENTS = {
     "learning.privacy": ["DATA max_steps=2 task.max_length=64"],
     "learning.reward": [""],
     "learning.scales": ["DATA FOLDER --adamw-steps 2 --spsa-steps 2"],
+    "learning.short_runs": ["DATA adamw-head calibrated-text"],
     "learning.sites": ["DATA/trec"],
     "learning.sparse": [""],
     "learning.supervised": ["DATA --again", "DATA --again --tasks e2e --trainers 'muon, lower blocks'"],

@@ -8,6 +8,7 @@ import re
 import signal
 from pathlib import Path
 
+import psutil
 import pytest
 
 from actors.transport.link import Stage
@@ -116,3 +117,17 @@ def test_tune_ends_with_the_command_that_trains_with_the_best_learning_rate(work
     assert best.keys() == {"learning_rate", "method"} and f"method {best['method']}" in done.stdout
     # Each trial is an ordinary run.
     assert zoray(workplace, "verify", "runs/a-tune/lr0.1-eps0.001").returncode == 0
+
+
+@pytest.mark.parametrize("line", [pytest.param(Stage.LOADING.value, marks=pytest.mark.release), "step "])
+def test_a_run_whose_raylet_dies_ends_at_once_and_names_its_log(line: str, workplace: Path) -> None:
+    with start(workplace, "train", "run.yaml") as process:
+        try:
+            read_until(process, line)
+            raylet = psutil.Process(run_folder(workplace).read_state()["pid"]).parent()
+            assert raylet.name() == "raylet"
+            raylet.kill()
+            text = process.communicate(timeout=60)[0]
+        finally:
+            process.kill()
+    assert process.returncode == 7 and "raylet.out" in text and "takes over" not in text, text

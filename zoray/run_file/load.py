@@ -133,7 +133,8 @@ def keys_to_send(file: RunFile, config: RunConfig) -> dict[str, Any]:
     """Return the keys of the run file that a cluster's head gets, as JSON values."""
     keys = keys_for_cluster(config) | open_keys(file, config)
     if file.given.get("max_steps") is None and _counts_tokens_elsewhere(config):
-        keys = {key: value for key, value in keys.items() if key not in _FROM_LENGTH or key in file.given}
+        left_open = {key for key in _FROM_LENGTH if file.given.get(key) is None}
+        keys = {key: value for key, value in keys.items() if key not in left_open}
     return without_parents_keys(keys, file.given)
 
 

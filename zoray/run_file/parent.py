@@ -16,7 +16,7 @@ from zoray.schema import RunConfig
 TakeParent = Callable[[Mapping[str, Any]], Mapping[str, Any]]
 """A function from the unchecked keys of a run file to the keys that its parent decides."""
 
-_FROM_MODEL = ("model", "learning_rate", "warmup_steps", "warmup_ratio")
+_FROM_MODEL = ("model", "learning_rate", "epsilon", "warmup_steps", "warmup_ratio")
 """Keys whose defaults depend on the parent."""
 
 
@@ -76,7 +76,7 @@ def without_parents_keys(keys: dict[str, Any], given: Mapping[str, Any]) -> dict
         return keys
     left_out = {key for key in _FROM_MODEL if given.get(key) is None} | ({"quantization"} - given.keys())
     keys = {key: value for key, value in keys.items() if key not in left_out}
-    if isinstance(keys["trainable"], dict) and "lora" in keys["trainable"]:
+    if given.get("trainable") is None or (isinstance(keys["trainable"], dict) and "lora" in keys["trainable"]):
         keys["trainable"] = given.get("trainable")  # an adapter keeps its own rank and layers
     of_tokenizer = {"max_length", "skip_long_chats"} - given["task"].keys()
     return keys | {"task": {key: value for key, value in keys["task"].items() if key not in of_tokenizer}}

@@ -12,7 +12,7 @@ from typing import Any
 
 from zoray.schema import RunConfig
 from zoray.schema.tasks import count_label_words
-from zoray.schema.tasks.supervised import CausalLMTask
+from zoray.schema.tasks.supervised import CausalLMTask, ClassificationTask
 
 _FEW_EXAMPLES = 256
 """Number of examples from which a run has the usual batch. The epochs do not count, since a resume may add some."""
@@ -39,6 +39,8 @@ def least_steps(config: RunConfig, of_epoch: int) -> int:
     """Return the fewest steps of a run that gives neither `max_steps` nor `num_train_epochs`."""
     if _calibrated_words(config):
         return _LEAST_CALIBRATED_STEPS
+    if isinstance(config.task, ClassificationTask):
+        return 1  # its head starts from a fit, and more steps on few rows only raise the eval loss
     is_adamw = config.recipe_rules.backpropagates and config.optimizer == "adamw"
     is_calibrated = config.trainable_name == "calibrated" and config.method == "grouped"
     is_measured = (is_adamw or is_calibrated) and config.loss == "likelihood" and not config.reward_names

@@ -226,8 +226,8 @@ class TopLevelKeys(Section):
     max_steps: int = key(
         ...,
         "Length of the run, in steps of the first batch. A larger batch counts as the steps whose work it does, so the "
-        "run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch, but at least 100 "
-        "steps for `calibrated` with label words; 100 steps with `head` and `subspace`.",
+        "run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch, but up to 32 "
+        "steps for a small table, and at least 100 for `calibrated` with label words; 100 with `head` and `subspace`.",
         fixed=True,
         ge=1,
         lt=2**32,

@@ -194,6 +194,8 @@ def test_instructions_work_with_and_without_a_template(tmp_path: Path) -> None:
         {"instruction": "a", "input": "b", "output": "", "system": "c"},
     ]
     task = {"prompt": "{instruction}{% if input %} {input}{% endif %}", "text_column": "output", "chat": True}
+    assert learned(tmp_path, rows, **task) == [ONE]
+    task["accept"] = ["empty_completions"]
     assert learned(tmp_path, rows, **task) == [ONE, "[system] c<|end|>[user] a b<|end|>[assistant]⟦ <|end|>⟧"]
     assert learned(tmp_path, rows, None, **task) == [f"Day?⟦ Monday.{EOS}⟧", f"c\n\na b⟦ {EOS}⟧"]
     with pytest.raises(DataError, match="'inptu'"):

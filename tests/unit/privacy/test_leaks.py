@@ -32,6 +32,7 @@ from actors.replica.actor import ReplicaActor
 from actors.replica.redaction import redaction_for
 from actors.storage.run_log import LogReader
 from launch.jobs.job_client import JobServer
+from launch.jobs.package import describe_paths
 from launch.jobs.submit import resume, submit
 from launch.kubernetes.transfer import _files_to_upload
 from launch.runtime.preflight import check_inputs
@@ -194,7 +195,7 @@ def uploaded(monkeypatch, tmp_path):
     monkeypatch.setattr(
         JobServer, "history", lambda _: [("r", {"status": "FAILED", "metadata": job[1]}) for job in jobs]
     )
-    monkeypatch.setattr("launch.jobs.package._ask_head", lambda _, paths, __: dict.fromkeys(paths))
+    monkeypatch.setattr("launch.jobs.package._ask_head", lambda _, paths, __: describe_paths(paths)["digests"])
     monkeypatch.setattr("launch.jobs.submit.code_at_head", lambda *_: None)
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: jobs.append(job))
     monkeypatch.setattr("launch.jobs.submit.print_output", lambda *_: None)

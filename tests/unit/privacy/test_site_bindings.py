@@ -107,6 +107,7 @@ def test_all_keys_of_a_task_are_fixed_and_so_bound_unless_they_only_name_somethi
         free = {name for name, field in section.model_fields.items() if field.json_schema_extra != {"fixed": True}}
         free -= {"score_trained_rows"}  # a private run compares no held-out row with its training rows
         free -= {"predict_whole_rows"}  # only predictions read it
+        free -= {"accept"}  # a private run accepts everything, since a refusal would tell of its rows
         free -= {"metrics"}  # they read only held-out rows, which a private run must have declared public
         assert not section.has_targets or free <= {"train", "eval", "functions_dir", "template"}
 

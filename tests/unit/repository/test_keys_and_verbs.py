@@ -27,6 +27,7 @@ KEYS = {
     "privacy": "clip delta epsilon key parts pass_seconds public_eval unit",
     "sites.NAME": "eval train weight",
     "task": """
+        accept
         answer chat chat_template chat_template_kwargs choice_text choices class_weight engine engine_args environment
         eval eval_share examples functions_dir judge kind label_column label_separator label_words labels max_length
         max_new_tokens max_reply_tokens max_turns metrics multi_label other_forms predict_whole_rows prompt

@@ -9,7 +9,7 @@ import pytest
 from launch.terminal.outcome import step_to_evaluate, step_to_load
 from tests.support.compaction import new_run
 from zoray.errors import NumericsError
-from zoray.ledger.evaluation import LOSS, Evaluation, MetricSums
+from zoray.ledger.evaluation import LOSS, REWARD, Evaluation, MetricSums
 from zoray.run.verdict import fault_of, lack_of_signal
 
 
@@ -155,3 +155,26 @@ def test_a_run_without_held_out_data_takes_its_last_step_in_silence(tmp_path, ca
     folder.write_state({"state": "done"})
     assert step_to_load(folder, config, 9) is None
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("scores", "takes_best", "expected"),
+    [((16, 0, 0), True, True), ((16, 15, 0), True, False), ((16, 15, 0), False, True), ((9, 7, 8), True, False)],
+)
+def test_a_ruined_first_metric_fails_a_run_whose_loss_falls(scores, takes_best, expected):
+    def scored(right):
+        sums = MetricSums("right", right, right, 16), MetricSums("other", 16 - right, 16 - right, 16)
+        return Evaluation(1, 1, 1, metrics=sums).columns()["metric_sums"]
+
+    rows = [row(step, around(5 - step), metric_sums=scored(right)) for step, right in enumerate(scores)]
+    assert fails(*rows, takes_best=takes_best) == expected
+
+
+def test_a_collapsed_reward_fails_a_run_without_held_out_data_and_noise_does_not():
+    def has_failed(rewards):
+        return fault_of(Tables(steps=steps([-reward for reward in rewards])), REWARD, 99, True) is not None
+
+    random = np.random.default_rng(0)
+    assert has_failed([*random.normal(0.6, 0.05, 12), *[0.0] * 18])
+    assert not has_failed(np.linspace(0.1, 0.9, 30))
+    assert sum(has_failed(random.binomial(16, 0.5, 30) / 16) for _ in range(300)) <= 2

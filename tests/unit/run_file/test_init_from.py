@@ -240,7 +240,7 @@ def test_data_sets_of_the_hub_are_named_and_not_fetched(theirs, ours):
 
 def test_a_file_that_is_partly_ours_keeps_our_defaults():
     config = converted("model: model\ntask: {train: texts.jsonl}\noptimizer: adamw\nlora_r: 4\nmax_seq_length: 99\n")
-    assert (config.trainable.lora.r, config.task.max_length, config.batch_size, config.max_steps) == (4, 99, 8, 8)
+    assert (config.trainable.lora.r, config.task.max_length, config.batch_size, config.max_steps) == (4, 99, 8, 32)
 
 
 def test_every_key_is_kept_or_listed_and_no_secret_is_copied(capsys):

@@ -200,7 +200,7 @@ def test_a_schedule_may_not_change_when_a_run_is_resumed() -> None:
         (ADAMW + "batch_size: {0: 16, 400: 64}", [], 400),
         (ADAMW + "batch_size: {0: 16, 200: 8, 599: 16}", [], None),
         (ADAMW + "batch_size: {0: 16, 200: 8, 600: 16}", [], 600),
-        (ADAMW + "batch_size: {0: 8, 2: 24, 4: 8}", ["max_steps=null"], 4),
+        (ADAMW + "batch_size: {0: 8, 2: 24, 4: 8}", ["max_steps=null", "num_train_epochs=1"], 4),
         (SPSA + "directions: {0: 4, 200: 16, 253: 4}", [], 253),
     ],
 )

@@ -129,7 +129,7 @@ def test_the_host_waits_once_for_a_token_and_sends_a_few_numbers_for_each_row(on
     tokens = sampled["tokens"]
     assert len(tokens) > 16 and tokens[-1]["rows"] < tokens[0]["rows"]
     assert {token["waits"] for token in tokens} == {1}
-    assert max(token["uploaded"] for token in tokens) < 8 * 100
+    assert max(token["uploaded"] for token in tokens) < 8 * 1000  # for each row: its token, and its heads' pages
 
 
 def test_large_attention_scores_do_not_change_what_is_sampled(on_device):

@@ -232,3 +232,23 @@ def test_notes_name_a_machine_by_its_host_also_after_its_death() -> None:
     run.fail("r0")
     run.feed(NodesSeen((), 0.0))
     assert run.state.hosts == {}
+
+
+@pytest.mark.parametrize(
+    ("new_memory", "seconds", "leaving"),
+    [
+        (False, (), "r1"),
+        (False, (("r0", 1.1), ("r1", 1.0)), "r1"),
+        (False, (("r0", 2.0), ("r1", 1.0)), "r0"),
+        (True, (("r0", 1.0), ("r1", 2.0)), "r0"),
+    ],
+)
+def test_outdated_replicas_leave_first_and_then_slow_ones(new_memory: bool, seconds: tuple, leaving: str) -> None:
+    run = Run(Membership(1))
+    run.see(0, a=4)
+    run.join("r0")
+    run.feed(ScaleRequested(2, outdates=new_memory))
+    run.see(1, a=3)
+    run.now = 2
+    run.join("r1")
+    assert run.feed(ScaleRequested(1, seconds=seconds)) == [Leave(leaving)]

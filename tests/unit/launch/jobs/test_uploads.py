@@ -5,6 +5,7 @@ import json
 import os
 import shlex
 import shutil
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from zipfile import ZipFile
@@ -17,6 +18,7 @@ from launch.jobs.advice import for_remote_user
 from launch.jobs.job_client import JobServer
 from launch.jobs.run_code import code_of
 from launch.jobs.submit import resume, submit
+from launch.results.uploaded_metrics import with_uploads
 from zoray.errors import ConfigError, ModelError, ResourceError
 from zoray.privacy.key import make_key
 from zoray.run.folder import RunFolder
@@ -105,13 +107,35 @@ def test_code_at_the_root_of_a_working_directory_is_found_there(head, monkeypatc
     assert started[0].task.functions_dir == os.getcwd()
 
 
-def test_a_path_that_the_head_has_is_the_heads(head, capsys):
+@pytest.mark.parametrize("is_same", [True, False])
+def test_data_stay_here_only_if_the_head_has_the_same(is_same, head):
     rows = os.path.abspath("data/it's $a.jsonl")
-    head.sizes = {rows: 1}
+    head.sizes = {rows: os.path.getsize(rows)}
+    head.digests = package.describe_paths([rows])["digests"] if is_same else {rows: "of older rows"}
     submit("run.yaml", [f"task.train={rows}", "task.eval=only/there.jsonl"], ADDRESS)
     task = sent_keys(head)["task"]
-    assert head.names == {"model/config.json"} and (task["train"], task["eval"]) == (rows, "only/there.jsonl")
-    assert any(line.startswith("warning") and rows in line for line in capsys.readouterr().err.splitlines())
+    assert task["eval"] == "only/there.jsonl"
+    assert (task["train"] == rows) == is_same == ("data/it's $a.jsonl" not in head.names)
+
+
+def test_held_out_rows_and_code_of_an_evaluation_are_found_in_their_packages(head, tmp_path, monkeypatch):
+    words, uris = package.upload_held_out(JobServer(ADDRESS), ["--json", "task.eval=data/it's $a.jsonl"])
+    code, rows = tmp_path / "py_modules_files" / "code", tmp_path / "py_modules_files" / "rows"
+    (code / UPLOAD).mkdir(parents=True)
+    head.package.extractall(rows)
+    monkeypatch.setattr("sys.path", [str(code), str(rows), *sys.path])
+    flag, held_out = with_uploads(words)
+    (path,) = json.loads(held_out.removeprefix("task.eval="))
+    assert (flag, len(uris)) == ("--json", 1) and Path(path).read_text() == FILES["data/it's $a.jsonl"]
+    assert package.upload_held_out(JobServer(ADDRESS), ["task.eval=only/there"]) == (["task.eval=only/there"], [])
+
+
+def test_a_second_run_on_a_metrics_port_gets_a_warning(head, monkeypatch, capsys):
+    jobs = lambda _: [("a", {"status": "RUNNING", "metadata": job[1]}) for job in head.jobs[:1]]  # noqa: E731
+    monkeypatch.setattr(JobServer, "history", jobs)
+    for name, port in (("a", 9464), ("b", 9465), ("c", 9464)):
+        submit("run.yaml", [f"run_name={name}", f"metrics_port={port}"], ADDRESS)
+        assert ("metrics_port" in capsys.readouterr().err) == (name == "c")
 
 
 @pytest.mark.parametrize("keys", [PRIVATE, ["optimizer=adamw", "task.train=null", "sites={north: {train: data}}"]])

@@ -125,6 +125,7 @@ def test_a_command_without_any_process_says_so_and_gives_up(monkeypatch, capsys)
     ended = threading.Event()
     seconds = iter([10, 70, 80, 2000])
     lender = SimpleNamespace(seconds_alone=SimpleNamespace(remote=lambda: next(seconds)))
+    lender.take_stalled = SimpleNamespace(remote=lambda *_: {})
     monkeypatch.setattr(ray, "get", lambda result: result)
     monkeypatch.setattr(worker_pool, "_PULSE_SECONDS", 0.001)
     with pytest.raises(ResourceError, match="30 min"):

@@ -161,3 +161,22 @@ def test_vllm_trains_and_serves_an_adapter_that_others_can_read(tmp_path: Path) 
     assert commands_after(folder, stored_status(folder))[-1].endswith("--to DIR --adapter")
     with pytest.raises(RunError, match=r"(?s)vLLM.*--adapter"):
         export("tiny", str(tmp_path / "merged"), None, False, run.built.output_dir)
+
+
+@pytest.mark.slow
+def test_once_a_run_has_stopped_the_step_is_that_of_an_export(tmp_path: Path) -> None:
+    built = build_run(tmp_path, max_steps=STEPS, learning_rate=1e-3)
+    run = Growing(built)
+    served = Served("tiny", built.output_dir)
+    with address_of(served) as url:
+        second = [parameter.clone() for parameter in served.model.parameters()]
+        run.finish()
+        served.follow()
+        assert ask(f"{url}/completions", **ASKED)["model"] == f"tiny@{STEPS}"
+        last = built.folder.last("evaluations")
+        built.folder.append("evaluations", last | {"step": 2, "loss": 0.1, "loss_sum": 0.1 * last["count"]})
+        built.folder.append("evaluations", last)
+        built.folder.write_state({"state": "done", "step": STEPS})
+        served.follow()
+        assert ask(f"{url}/completions", **ASKED)["model"] == "tiny@2"
+        assert all(map(torch.equal, served.model.parameters(), second))

@@ -231,7 +231,8 @@ def test_a_request_joins_a_long_stream_and_ends_before_it(client: openai.OpenAI,
     rows: list[int] = []
 
     def hold_until_joined(_: Any, __: Any, inputs: dict[str, Any]) -> None:
-        rows.append(len(inputs["logits_to_keep"]))
+        kept = inputs["logits_to_keep"]
+        rows.append(inputs["input_ids"].numel() if isinstance(kept, int) else len(kept))
         if len(rows) == 2:
             until(lambda: served._batcher._new, "the second request")
 

@@ -156,6 +156,44 @@ def test_a_cluster_gets_no_default_that_the_parent_decides(base, tmp_path):
         load_model(load(path, [f"model={base}"]))
 
 
+REWARDED = {"kind": "reward", "reward": "zoray.rewards:exact", "max_new_tokens": 4}
+RECIPES = {
+    "none": {},
+    "adamw": {"optimizer": "adamw"},
+    "muon": {"optimizer": "muon"},
+    "calibrated": {"trainable": "calibrated"},
+    "mezo": {"method": "mezo", "learning_rate": 1e-5},
+    "head": {"trainable": "head", "kind": "classification"},
+    "evolution": {"method": "evolution", "task": REWARDED},
+    "policy gradients": {"optimizer": "adamw", "task": REWARDED},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_parent", [False, True])
+def test_submit_and_train_resolve_a_file_to_the_same_keys(has_parent, base, tmp_path):
+    if has_parent:
+        build_run(tmp_path, base=base, run_name="sft", **ADAMW)
+    rows = [{"prompt": f"film {number}", "answer": "good", "label": number % 2} for number in range(300)]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    first = {"from_run": "sft"} if has_parent else {"model": base}
+    for name, recipe in RECIPES.items():
+        keys = {**first, "output_dir": str(tmp_path / "runs"), "run_name": "next", **recipe}
+        kind = keys.pop("kind", "causal_lm")
+        if has_parent and kind == "classification":
+            continue  # the parent has no such head
+        columns = keys.get("task", {"kind": kind, "text_column": "prompt"})
+        keys["task"] = {"train": str(tmp_path / "rows.jsonl"), "max_length": 16, **columns}
+        (tmp_path / "own.yaml").write_text(dump_yaml(keys))
+        submitted = RunFile(tmp_path / "own.yaml", take_parent=on_cluster)
+        (tmp_path / "sent.yaml").write_text(json.dumps(keys_to_send(submitted, submitted.complete())))
+        here, there = (
+            RunFile(tmp_path / file, take_parent=take_parent).complete().model_dump(exclude={"from_adapter"})
+            for file in ("own.yaml", "sent.yaml")
+        )
+        assert there == here, name
+
+
 @pytest.mark.release
 def test_a_run_in_a_bucket_has_its_parents_model_there(base, s3, tmp_path, monkeypatch):
     old = build_run(tmp_path / "old", base=base, run_name="sft", **ADAMW)

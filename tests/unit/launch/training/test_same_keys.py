@@ -36,8 +36,8 @@ def resumed(config, folder, *overrides):
         (["max_steps=20", "eval_steps=0.25", "save_steps=0.5"], {"eval_steps": 5, "save_steps": 10}),
         (["max_steps=100", "eval_steps=0.07", "save_steps=0.001"], {"eval_steps": 7, "save_steps": 1}),
         (["max_steps=-1", "num_train_epochs=3", "eval_steps=0.5"], {"max_steps": 24, "eval_steps": 12}),
-        (["max_steps=-1"], {"max_steps": 8}),
-        (["task.max_length=64", "trainable.lora.r=4", "quantization.bits=4"], {"max_steps": 8}),
+        (["max_steps=-1"], {"max_steps": 32}),
+        (["task.max_length=64", "trainable.lora.r=4", "quantization.bits=4"], {"max_steps": 32}),
     ],
 )
 def test_files_overrides_and_all_commands_read_keys_alike(keys, expected, file):

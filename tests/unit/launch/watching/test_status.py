@@ -316,7 +316,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     assert listed == {
         "date": None,
         "model": folder.config().model,
-        "held_out": f"loss {folder.last('evaluations')['loss']:.4f}",
+        "held_out": f"loss {evaluated['loss']:.4f} ± {evaluated['standard_error']:.4f}",
         "distinct_examples": 0,
         "forwards": 0,
         "machine_seconds": {},

@@ -80,7 +80,8 @@ def test_no_token_is_read_twice_and_equal_episodes_are_those_of_transformers(tmp
         read.clear()
         episodes = player.with_replica(run.replica, rows, temperature)
         prompts = {tuple(episode.prompt) for episode in episodes}
-        assert sum(read) <= sum(map(len, prompts)) + sum(len(episode.tokens) - 1 for episode in episodes)
+        shared = sum(len(prompt) - 1 for prompt in prompts)  # each episode begins with its prompt's last token
+        assert sum(read) <= shared + sum(len(episode.tokens) for episode in episodes)
         plain = player.with_model(run.model, rows, temperature)
         assert [episode.tokens for episode in episodes] == [episode.tokens for episode in plain]
 

@@ -126,7 +126,8 @@ def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
     with run.model.get_input_embeddings().register_forward_hook(lambda _, inputs, __: read.append(inputs[0].numel())):
         measure(run, 0)
     prompt = int(run.batches.of_pass(0, 0)[0]["prompt_mask"].sum())
-    assert read[0] == prompt and read[-1] <= sum(read[:-1]) <= prompt + 8 * 5
+    assert read[0] == prompt - 1 + 8  # each of the eight samples begins with the prompt's last token
+    assert read[-1] <= sum(read[:-1]) <= read[0] + 8 * 5
     assert max(read[1:-1]) <= 8
 
 

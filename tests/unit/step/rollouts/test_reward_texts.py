@@ -1,15 +1,20 @@
 """Rewards score what was written: the text itself, several functions, and comparisons in any script."""
 
+import math
+
 import pytest
+import torch
 from pydantic import ValidationError
 
 from tests.support.configs import inheriting
 from tests.support.prompts import opened
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from zoray import rewards
-from zoray.ledger.evaluation import REWARD
+from zoray.generation.completion import Completion
+from zoray.ledger.evaluation import REWARD, Evaluation
 from zoray.schema.traits import Trait
 from zoray.step.loading.load import load_model
+from zoray.step.rollouts.episodes import EpisodeBatch
 from zoray.step.rollouts.statistics import CompletionSums, by_function, step_columns
 
 DIFFERENT = """
@@ -91,3 +96,14 @@ def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     assert task.objective.score_completions(["a", "b", "c"], task.batch([0, 1, 2])).counts.tolist() == [1, 0, 1]
     (reason,) = task.objective.report().reasons
     assert name in reason
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["same", "raises_at_b"])
+def test_an_evaluation_in_which_a_reward_fails_has_no_score(name, tmp_path):
+    _, task = opened(tmp_path, ROWS, {**TASK, "reward": f"{FUNCTIONS}:{name}"})
+    played = EpisodeBatch(task.batch([0, 1, 2]), task.objective.player.reader)
+    played.add({row: Completion(text, [1], [], is_cut=False) for row, text in enumerate("abc")})
+    losses = task.objective.scoring.held_out(lambda *_: played.episodes, 0.0, torch.device("cpu"))
+    total = Evaluation.total([losses.summary(), Evaluation(-1.0, 1.0, 1)])
+    assert total.is_lost == math.isnan(total.loss) == (name != "same")
