@@ -158,7 +158,7 @@ def _first_state(parts: Parts, ledger: Ledger, first: HandshakeReply, handover: 
     skipped = end.skipped
     if config.privacy and handover is None:
         skipped = 0
-    elif skipped == MAX_SKIPPED_STEPS:
+    elif skipped == MAX_SKIPPED_STEPS and handover is None:
         skipped = min(skipped, ledger.next_step - ledger.floor_step)
     state = initial_state(
         replace(of_run, offloads=True, interim_steps=interim),

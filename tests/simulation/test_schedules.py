@@ -43,6 +43,11 @@ def test_a_pass_does_not_circle_among_the_failing_replicas_of_another_kind():
 
 
 @pytest.mark.slow
+def test_a_takeover_does_not_forget_the_skipped_steps_that_end_a_run():
+    assert any_schedule(524416703).run().ends[-1].reason == "numerics"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [484010696, 403444155])
 def test_a_guests_wrong_steps_from_before_a_takeover_are_computed_again(seed):
     assert any_schedule(seed).run().happened["rewinds"]
