@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import IO, Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
-import yaml
-
 from actors.cluster.ray_private import packed_paths
 from launch.inputs import Input, inputs_of, with_inputs_at
 from launch.jobs.job_client import INPUTS_PACKAGE, JobServer
@@ -27,6 +25,7 @@ from launch.terminal.console import size
 from zoray.errors import ConfigError, ResourceError, shorten
 from zoray.run_file.no_secrets import refuse_secrets_in_code
 from zoray.run_file.uploads import UPLOAD, name_in_upload
+from zoray.run_file.yaml12 import parse
 from zoray.schema import RunConfig
 from zoray.schema.section import listed
 from zoray.system.files import exists
@@ -112,9 +111,7 @@ def upload_held_out(server: JobServer, words: Sequence[str]) -> tuple[list[str],
     for number, word in enumerate(words):
         key, _, value = word.partition("=")
         if key == "task.eval":
-            paths = [value]
-            with suppress(yaml.YAMLError):  # the command reports it
-                paths = listed(yaml.safe_load(value)) if value.startswith(("[", '"', "'")) else paths
+            paths = listed(parse(value, key)) if value.startswith(("[", '"', "'")) else [value]
             places = [upload_rows(server, str(path), held_out=True) for path in paths]
             if uris := [uri for _, own in places for uri in own]:
                 changed[number] = f"{key}={json.dumps([place for place, _ in places])}"
