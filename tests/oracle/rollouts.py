@@ -24,6 +24,7 @@ from tests.oracle.functions import RECORD
 from tests.oracle.rows import Row
 from tests.oracle.sides import Tokens, tokenizer_of
 from tests.support.local_run import LocalRun
+from zoray.generation.generator import Generator
 from zoray.generation.turns import Context
 from zoray.model.forward.batch import TEMPERATURE
 from zoray.run_file.load import load
@@ -31,7 +32,6 @@ from zoray.schema import RunConfig
 from zoray.step.gradients.policy_gradient import PolicyGradient
 from zoray.step.rollouts.episodes import Episode
 from zoray.step.rollouts.groups import Rollouts
-from zoray.step.rollouts.player import Player
 from zoray.step.rollouts.scoring import Scoring
 
 FUNCTIONS = "tests.oracle.functions"
@@ -247,7 +247,7 @@ class Zoray:
         self._case = case
         with (
             _recording(folder) as records,
-            patch.object(Player, "_decoding", lambda *arguments: self._decoding(*arguments)),
+            patch.object(Generator, "on_replica", lambda *arguments: self._scripted(*arguments)),
             _spy(Scoring, "of_groups") as scored,
             _spy(PolicyGradient, "compute") as computed,
             _spy(PolicyGradient, "step_scale") as scaled,
@@ -296,9 +296,8 @@ class Zoray:
         return Tokens(tuple(ids), tuple(label >= 0 for label in labels), tokenizer_of(self._case.model))
 
     @contextmanager
-    def _decoding(self, player: Player, replica: Any, batch: Any, temperature: float) -> Iterator[Any]:
+    def _scripted(self, generator: Generator, replica: Any, batch: Any, temperature: float, _: Any) -> Iterator[Any]:
         case = self._case
-        generator = player.generator
         numbers = iter(range(case.max_turns))
 
         def turns(contexts: Mapping[int, Context]) -> Iterator[dict[int, Any]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import datetime
 from os.path import commonprefix
 from typing import Any
@@ -126,6 +127,19 @@ class Stated:
             sequences.append(rest[: self._max_length])
             rest = rest[self._max_length :]
         return sequences
+
+    def prompt_tokens(self, sequences: list[Tokens], row: Row) -> list[Tokens]:
+        """Train a completion behind the prompt's own tokens, but for white space that a following word would take."""
+        (given,) = sequences
+        texts = [row["prompt"], row["prompt"] + "a" * row["prompt"][-1:].isspace()]
+        alone, answered = self._tokenizer(texts)["input_ids"]
+        prompt = tuple(commonprefix([alone, answered]))  # noqa: RUF071 (no paths)
+        if given.ids[: len(prompt)] == prompt:
+            return [given.trained_from(len(prompt))]
+        whole = len(self._tokenizer(row["prompt"] + row["completion"])["input_ids"])
+        space = self._tokenizer.decode(alone[len(prompt) :])
+        rest = self._tokenizer(space + row["completion"], add_special_tokens=False)["input_ids"]
+        return [replace(given, ids=(*prompt, *rest, *given.ids[whole:])).trained_from(len(prompt))]
 
     def shared_words(self, pair: list[Tokens], row: Row) -> list[Tokens]:
         """Train two texts from where their tokens part, or from a token before, but not before the last shared word."""

@@ -75,6 +75,8 @@ class Comparison:
             stated = {"special_tokens_once": self.stated.one_eos}
             if "prompt" not in row:
                 stated["shared_words"] = partial(self.stated.shared_words, row=row)
+            elif "completion" in row:
+                stated["prompt_tokens"] = partial(self.stated.prompt_tokens, row=row)
             yield theirs, stated, set()
 
     def _preferences(self, rows):

@@ -128,6 +128,13 @@ DIFFERENCES: tuple[Difference, ...] = (
         "prompt_once", "TRL reads it twice.", "A prompt that the completions repeat is read once.", _has_prompt, "some"
     ),
     Difference(
+        "prompt_tokens",
+        "TRL lets one token span both.",
+        "A completion begins behind the tokens that its plain prompt has in a prediction.",
+        lambda config: _is_sft(config) and _has_prompt(config),
+        "some",
+    ),
+    Difference(
         "shared_words",
         "TRL ends it at any character.",
         "The implicit prompt of a pair ends with the last shared word.",
