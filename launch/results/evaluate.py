@@ -47,9 +47,8 @@ def evaluate(
         print(strict_json.dumps({"step": step} | figures | metric_means(result, base) | by_class))
     else:
         if base:
-            examples = counted(base.count, "example")
-            plain_console().print(f"before training: held-out {base.text(metric)}, on {examples}")
-        plain_console().print(f"step {step}: held-out {result.text(metric)}, on {counted(result.count, 'example')}")
+            plain_console().print(f"before training: held-out {base.text(metric)}{_on_examples(base)}")
+        plain_console().print(f"step {step}: held-out {result.text(metric)}{_on_examples(result)}")
         report = {"step": step} | by_class
         for line in class_summary(report) + class_details(report):
             plain_console().print(line, emoji=False)
@@ -78,6 +77,10 @@ def evaluation_by_class(
 def metric_means(result: Evaluation, base: Evaluation | None) -> dict[str, float | None]:
     """Return the scores of `task.metrics` as `metrics/NAME`, and those before training as `base/metrics/NAME`."""
     return result.metric_means | {f"base/{name}": mean for name, mean in (base.metric_means if base else {}).items()}
+
+
+def _on_examples(evaluation: Evaluation) -> str:
+    return "" if evaluation.is_lost else f", on {counted(evaluation.count, 'example')}"
 
 
 def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = (), load: Load = Predictor) -> None:

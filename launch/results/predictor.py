@@ -180,7 +180,7 @@ class Predictor:
         objective = task.objective
         assert isinstance(objective, rewards.Rewarded)
         prompts = [prompt for prompt, *_ in rows_of(task.eval_batch(number))]
-        values = [-float(cost) if count else None for cost, count in zip(losses.sums, losses.counts, strict=True)]
+        values = [-float(cost) if count > 0 else None for cost, count in zip(losses.sums, losses.counts, strict=True)]
         return list(map(Rewarded, prompts, objective.completions, objective.scoring.latest, values)), task.warnings
 
     def _held_out(self, config: RunConfig) -> tuple[Task, Batches, HeldOut]:

@@ -162,7 +162,9 @@ class Keeper:
     def note(self, record, ledger) -> None:
         if self.world.compacts and self.ready is None:
             steps = [snapshot.step for snapshot in self.world.usable_snapshots() if snapshot.step > self.world.floor]
-            self.ready = max(steps, default=None)
+            applied = [commit.step for commit in ledger.commits(self.world.floor) if commit.applied]
+            highest = max(applied, default=-1) + (ledger.next_step - 1 in applied)  # as `highest_floor`
+            self.ready = max((step for step in steps if step <= highest), default=None)
 
     def rewind(self) -> None:
         self.ready = None

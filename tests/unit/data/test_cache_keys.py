@@ -68,6 +68,7 @@ VALUES = {
     "inherited": [inheriting(trait)["inherited"] for trait in (Trait.SPACED_ANSWERS, Trait.SEPARATE_CHOICES)],
     "trainable": ["head", "full"],
     "objective": ["accuracy"],
+    "task.accept": [["empty_completions", "packed_chats"]],
     "optimizer": ["adamw", "muon"],
     "loss": ["dpo"],
     "find_rate": [False, True],

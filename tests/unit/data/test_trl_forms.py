@@ -80,7 +80,13 @@ def test_prompts_and_completions(tmp_path, tokenizer, conversational):
         {"prompt": prompt, "completion": answer} for prompt, *answers in triples(conversational) for answer in answers
     ]
     expected = trainer("SFT", tmp_path, rows, tokenizer).train_dataset
-    for example, theirs in zip(ours(tmp_path, rows, tokenizer), expected, strict=True):
+    examples = ours(tmp_path, rows, tokenizer, accept=["empty_completions"])
+    for row, example, theirs in zip(rows, examples, expected, strict=True):
+        prompt = [] if conversational else tokenizer(row["prompt"].removesuffix(" "))["input_ids"]
+        if theirs["input_ids"][: len(prompt)] != prompt:  # one of TRL's tokens spans both
+            assert example["tokens"][: len(prompt)] == prompt and example["start"] == [len(prompt)]
+            assert tokenizer.decode(example["tokens"]) == tokenizer.decode(theirs["input_ids"])
+            continue
         assert example["tokens"] == theirs["input_ids"]
         assert trained_mask(len(example["tokens"]), example["start"]) == [label >= 0 for label in theirs["labels"]]
 
@@ -89,7 +95,8 @@ def test_prompts_and_completions(tmp_path, tokenizer, conversational):
 def test_language_modeling(tmp_path, tokenizer, column):
     rows = [{column: prompt + answer} for prompt, _, answer in triples(column == "messages")]
     expected = trainer("SFT", tmp_path, rows, tokenizer).train_dataset["input_ids"]
-    assert [example["tokens"] for example in ours(tmp_path, rows, tokenizer)] == list(expected)
+    examples = ours(tmp_path, rows, tokenizer, accept=["empty_completions"])
+    assert [example["tokens"] for example in examples] == list(expected)
 
 
 @pytest.mark.parametrize("explicit", [True, False])

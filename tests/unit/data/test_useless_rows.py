@@ -131,7 +131,7 @@ TASKS = {
 @pytest.mark.parametrize("kind", TASKS)
 def test_short_and_odd_cells_reach_the_model(tmp_path, kind, name):
     task, expected = TASKS[kind]
-    cells = ODD[:-1] if kind == "generation" else ODD  # it needs an answer to compare with
+    cells = ODD[:-1] if kind in ("generation", "completion") else ODD  # they need an answer
     rows = [
         {"a": cell, "b": cell, "other": "2", "right": "B", "label": number % 2} for number, cell in enumerate(cells)
     ]

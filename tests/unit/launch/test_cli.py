@@ -199,7 +199,7 @@ def test_eval_and_answers_of_a_run_with_rewards(zoray: Zoray, tmp_path: Path) ->
     task |= {"eval": str(tmp_path / "held-out.jsonl"), "max_length": 32}
     run = build_run(tmp_path / "built", kind="reward", task=task, max_steps=2, learning_rate=1.0, epsilon=0.1)
     said = zoray("eval", str(run.folder.path))
-    assert f"held-out reward {-run.evaluations[2].loss:.4f}" in said.out and "on 1 example\n" in said.out
+    assert "held-out reward unknown" in said.out and "0 examples" not in said.out
     assert "sometimes: ValueError: not this one" in said.err
     shown = zoray("answers", str(run.folder.path)).out
     (first, before), (last, after) = re.findall(r"reward (\d\S+): '(.*)'", shown)

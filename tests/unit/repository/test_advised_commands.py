@@ -127,7 +127,7 @@ def test_the_commands_that_a_conversion_or_a_refusal_advises_work_for_the_run(ki
     monkeypatch.chdir(tmp_path)
     keys = {"model": "model", "max_steps": 1, "run_name": "r", "replicas": 1, **KINDS[kind]}
     if kind == "rewards":  # the tiny model earns no exact match, and a run without a signal fails
-        keys["task"] = keys["task"] | {"reward": "tests.support.reward_functions:variety"}
+        keys["task"] = keys["task"] | {"reward": "tests.support.reward_functions:variety", "max_new_tokens": 8}
     (tmp_path / "run.yaml").write_text(json.dumps(keys))
     with without_ray():
         assert zoray("train", "run.yaml").exit_code == 0

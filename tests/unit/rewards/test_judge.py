@@ -386,7 +386,8 @@ def test_zoray_serve_can_be_the_judge(tmp_path, monkeypatch):
     replies = {tokens["x"]: tokens["A"], tokens["y"]: tokens["B"]}
 
     def prefer_x(model, args, kwargs, output):
-        last_tokens = kwargs["input_ids"][0, kwargs["logits_to_keep"]]
+        kept = kwargs["logits_to_keep"]
+        last_tokens = kwargs["input_ids"][0, slice(-kept, None) if isinstance(kept, int) else kept]
         for logits, token in zip(output.logits[0], last_tokens.tolist(), strict=True):
             logits[replies.get(token, tokenizer.eos_token_id)] = torch.finfo(logits.dtype).max / 2
 

@@ -76,7 +76,11 @@ def test_the_form_is_recognized_and_previewed_as_it_is_trained(
     config = load(path)
     batch = load_task(config, load_tokenizer(config)).batch([0])
     assert (batch["input_ids"][0].tolist(), batch["labels"][0].tolist()) == (shown["input_ids"], shown["labels"])
-    assert (config.task.kind, config.task.max_length, config.max_steps) == (kind, 256, 1)
+    assert (config.task.kind, config.task.max_length, config.max_steps) == (
+        kind,
+        256,
+        8 if kind == "causal_lm" and config.loss != "dpo" else 1,
+    )
 
     (tmp_path / "config.yaml").write_text(dump(config))
     (tmp_path / "rows.jsonl").unlink()

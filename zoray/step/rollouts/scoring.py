@@ -125,7 +125,9 @@ class Scoring:
         """
         self._has_failed = False
         losses = self._held_out(play, temperature, device)
-        return replace(losses, counts=torch.full_like(losses.counts, LOST)) if self._has_failed else losses
+        return (
+            replace(losses, counts=losses.counts.masked_fill(losses.counts == 0, LOST)) if self._has_failed else losses
+        )
 
     def _held_out(self, play: Play, temperature: float, device: torch.device) -> RowLosses:
         self.start(self._rewarding, device)

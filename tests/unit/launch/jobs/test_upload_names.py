@@ -46,6 +46,7 @@ def test_no_command_shows_the_folder_of_an_upload(tmp_path, monkeypatch):
         "train": f"{upload}/data",
         "eval": f"{upload}/data/train.csv",
         "score_trained_rows": True,
+        "accept": ["quoted_rows"],
     }
     keys = {"model": f"{upload}/model", "optimizer": "adamw", "max_steps": 1, "batch_size": 2, "replicas": 1}
     (tmp_path / "run.yaml").write_text(json.dumps(keys | {"run_name": "r", "task": task}))
