@@ -82,7 +82,7 @@ def dispute(state: State, actions: list[Action]) -> None:
     shared = of_each[0].intersection(*of_each)
     first = forget_work(state, names, names, shared.union(*of_each) - shared)
     state.contested = {}
-    state.checked &= not is_slight  # their successors must meet on this step
+    state.checked = False  # their successors must meet on this step
     request_rewind(state, first, "replicas that disagree", actions, ends=is_again)
     for name in sorted(state.members.keys() & names):
         reason = f"its {item} differs from that of another replica, and neither has a majority"

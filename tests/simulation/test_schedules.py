@@ -43,6 +43,11 @@ def test_a_pass_does_not_circle_among_the_failing_replicas_of_another_kind():
 
 
 @pytest.mark.slow
+def test_the_successors_of_disputed_replicas_are_checked_in_the_same_step():
+    assert any_schedule(400847476).run().happened["runs ended by a dispute"]
+
+
+@pytest.mark.slow
 def test_a_takeover_does_not_forget_the_skipped_steps_that_end_a_run():
     assert any_schedule(524416703).run().ends[-1].reason == "numerics"
 
