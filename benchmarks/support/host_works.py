@@ -30,11 +30,11 @@ import yaml
 from benchmarks.support.common import ROOT
 from tests.support.local_run import LocalRun
 from zoray.generation.packed import PackedDecoder
-from zoray.model import gpu_path
 from zoray.model.backward import fused, headroom
 from zoray.model.forward import labels
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
+from zoray.system.graphs import Graphs
 
 LAYERS = 32
 VOCABULARY = 2048
@@ -182,10 +182,10 @@ def count(folder: Path) -> dict[str, dict[str, float]]:
     for layers in _COUNTED_LAYERS:
         inputs = folder / f"{layers} layers"
         write_runs(inputs, layers)
-        with patch.object(gpu_path, "Resident", type(None)):  # so no pass is captured
-            works = peers(inputs, "cuda", "bfloat16") | passes(inputs, "cuda", "bfloat16")
-        works["adamw"].run()  # the first call also uploads the tables of the rounding
-        pairs = {name: readings(work, tally.copy)[:2] for name, work in works.items()}
+        works = peers(inputs, "cuda", "bfloat16") | passes(inputs, "cuda", "bfloat16")
+        with patch.object(Graphs, "run", lambda _, __, function, *arguments: function(*arguments)):  # no capture
+            works["adamw"].run()  # the first call also uploads the tables of the rounding
+            pairs = {name: readings(work, tally.copy)[:2] for name, work in works.items()}
         counts.append({name: after - before for name, (before, after) in pairs.items()})
     replayed: dict[str, float] = {name: _replayed_launches(inputs, name, tally) for name in PEERS if name != "sampler"}
     replayed["sampler"] = _token_launches(inputs, tally)

@@ -30,7 +30,7 @@ def counts(tmp_path_factory):
 )
 def test_a_pass_launches_and_waits_no_more_than_it_did(work, peer, more_kernels, more_waits, counts):
     """The numbers are beyond the peer's, for 32 layers, so that they hold with other versions of transformers."""
-    assert counts[work]["kernels"] <= counts[peer]["kernels"] + more_kernels
+    assert counts[peer]["kernels"] / 2 < counts[work]["kernels"] <= counts[peer]["kernels"] + more_kernels
     assert counts[work]["waits"] <= min(6, counts[peer]["waits"] + more_waits)
     assert bool(counts[work]["waits"]) == (work != "sampler")  # it waits only behind a stretch of tokens
 
