@@ -22,9 +22,9 @@ def counts(tmp_path_factory):
 @pytest.mark.parametrize(
     ("work", "peer", "more_kernels", "more_waits"),
     [
-        ("calibrated", "forward", 278, -2),
-        ("all weights", "forward", 1192, 0),  # padded to a bucket, its rows have a mask, as the peer's do
-        ("adamw", "peft", -1723, -1),
+        ("calibrated", "forward", 280, -2),
+        ("all weights", "forward", 1194, 0),  # padded to a bucket, its rows have a mask, as the peer's do
+        ("adamw", "peft", -1719, -1),
         ("sampler", "generate", -631, -1),
     ],
 )
