@@ -146,11 +146,14 @@ class _Plan:
             seconds = dict.fromkeys(names, max(seconds.values(), default=0.0))
         if state.settings.keeps_batches:
             items = self._leave_to_readers(items, names)
-        slots = [(self._free[name] + self.first_round(name, kind, seconds), 0, n, name) for n, name in enumerate(names)]
+        handicap = self._handicap(items, names, seconds)
+        ends = (self._free[name] + self.first_round(name, kind, seconds) + handicap for name in names)
+        slots = [(end, 0, order, name) for order, (end, name) in enumerate(zip(ends, names, strict=True))]
         heapq.heapify(slots)
         left = deque(sorted(items, key=lambda item: -self._to_beat.get(item, math.inf)))
         while slots and left and slots[0][0] < self._to_beat.get(left[0], math.inf):
             end, rounds, order, name = slots[0]
+            end -= 0.0 if rounds else handicap
             member = state.members[name]
             taken = [left.popleft()]
             if member.width > 1 and not _runs_alone(state, taken[0]):
@@ -165,6 +168,19 @@ class _Plan:
         """Return how long a request of one round takes, if rounds take these seconds."""
         member = self._state.members[name]
         return member.rounds_for(kind, 1) * seconds[name] + member.round_trip.margin
+
+    def _handicap(self, items: list[Item], names: Sequence[str], seconds: dict[str, float]) -> float:
+        """Return how much sooner a pipeline must finish its first pass of a step than another its next one.
+
+        Each sweep fills the stages anew. With a delay, a pipeline that is left out gets the next step. So two of them
+        do better to take a step of two passes each, in turn, than to share every step.
+        """
+        settings = self._state.settings_of(items[0])
+        if not (settings.delay and names and items[0].kind is Kind.PASS) or self._to_beat.keys() & items:
+            return 0.0
+        share = math.ceil(len(settings.committer.passes) * (1 + settings.delay) / len(names))
+        rounds = min(share, *(self._state.members[name].stages for name in names)) - 1
+        return (rounds + 0.5) * min(seconds[name] for name in names) if rounds else 0.0
 
     def _add_busy(self, name: str, member: Member) -> None:
         """Note when a replica will be free, and by when another would have to finish its items to be of use."""

@@ -48,6 +48,12 @@ def test_the_successors_of_disputed_replicas_are_checked_in_the_same_step():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [494771479, 1619])
+def test_pipelines_with_a_delay_take_short_steps_in_turn(seed):
+    assert any_schedule(seed).run().throughput.share > 0.8
+
+
+@pytest.mark.slow
 def test_a_takeover_does_not_forget_the_skipped_steps_that_end_a_run():
     assert any_schedule(524416703).run().ends[-1].reason == "numerics"
 
