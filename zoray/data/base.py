@@ -6,7 +6,7 @@ import hashlib
 import itertools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, Self
@@ -39,6 +39,7 @@ from zoray.data.preparation import current_preparation
 from zoray.data.private_rows import make_split
 from zoray.data.prompting import template_inputs
 from zoray.data.readers.position import share_read
+from zoray.data.sampled_rows import sampled_rows
 from zoray.data.source import Row
 from zoray.data.split import Split
 from zoray.data.tokens import Example
@@ -52,6 +53,7 @@ from zoray.model.weights.source import padding_id
 from zoray.schema import RunConfig
 from zoray.schema.section import Paths, named
 from zoray.schema.tasks.base import TaskSection
+from zoray.schema.traits import Trait
 from zoray.system.files import File, cache_root
 from zoray.system.progress import with_progress
 from zoray.upload_names import with_submitted_names
@@ -323,23 +325,27 @@ class Task(ABC, Generic[_Section]):
         return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
 
     def _open(self, split: Split, path: Paths, count: int | None, seed: int = 0) -> Examples:
-        """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
+        """Return the examples of all rows, or of a sample of at most `count`."""
         files = split.files(path)
         warnings: list[str] = []
         preparation = current_preparation()
         groups = files_by_form(self.settings, files)
         parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
         signatures = [self._signature(), *(task._signature() for task, _, _ in parts if task is not self)]
-        recipe = [signatures, split.cache_keys, count, seed if count else None]
+        has_every_class = not split.held_out and Trait.RANDOM_PROBE_ROWS not in self._config.traits
+        recipe = [signatures, split.cache_keys, count, (seed, has_every_class) if count else None]
         cache = self._cache(split, path, files, recipe)
         reading = partial(with_progress, share=lambda _: share_read(files))
 
         def make() -> Iterator[Example]:
             ids: set[int] | None = None
             if count is not None:
-                of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
-                total = sum(1 for _ in reading(itertools.chain.from_iterable(of_forms), f"counting {named(path)}"))
-                ids = set(first_epoch(seed, total, 0, count).tolist())
+                classes = (
+                    task._classes_of(row) if has_every_class else ()
+                    for task, _, of_form in parts
+                    for row in split.rows(task.encoder, of_form, warnings.append)
+                )
+                ids = sampled_rows(reading(classes, f"counting {named(path)}"), count, seed)
             numbers = itertools.count()
             for task, form, of_form in parts:
                 rows = iter(split.rows(task.encoder, of_form, warnings.append))
@@ -358,6 +364,10 @@ class Task(ABC, Generic[_Section]):
         if examples.cut:
             self._warn(cut_sentence(named(path), examples.cut, len(examples)))
         return examples
+
+    def _classes_of(self, row: Row) -> Iterable[Hashable]:
+        """Return the classes of a row, if the task has any."""
+        return ()
 
     def _find_trained(self) -> npt.NDArray[np.bool_]:
         """Return whether each held-out example, or its prompt, is trained on. Private rows must not decide that."""

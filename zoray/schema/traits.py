@@ -34,6 +34,8 @@ class Trait(StrEnum):
     """A new classification head starts from the seed, and not from a linear probe."""
     UNWHITENED_PROBE = auto()
     """A linear probe only scales its features."""
+    RANDOM_PROBE_ROWS = auto()
+    """A linear probe's sample of a large table may lack a rare class."""
 
     # Which weights are trained.
     PEFT_TARGETS = auto()

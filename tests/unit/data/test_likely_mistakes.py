@@ -8,7 +8,9 @@ from tests.support.chats import opened
 from tests.support.paths import MODEL
 from zoray.data.class_labels.class_numbering import LabelCount, number_classes
 from zoray.errors import DataError
+from zoray.model.weights.source import load_tokenizer
 from zoray.run_file.load import RunFile
+from zoray.step.loading.task import load_task
 
 TEXTS = {"kind": "causal_lm", "text_column": "text"}
 LABELS = {"kind": "classification", "text_column": "text", "label_column": "label"}
@@ -55,6 +57,16 @@ def test_numbers_are_a_checkpoints_classes_only_if_they_are_all_of_them(used, ac
 def test_a_linear_probe_reads_all_rows(tmp_path):
     rows = [{"text": f"film {number}", "label": "ab"[number % 2]} for number in range(5000)]
     assert completed(tmp_path, rows, LABELS, "trainable=head").plan.distinct_examples >= 5000
+
+
+@pytest.mark.parametrize("words", [{}, {"prompt": '"{text} is"', "label_words": "{a: good, b: bad, c: film}"}])
+def test_a_linear_probes_sample_has_every_class(words, tmp_path):
+    rows = [{"text": f"film {number}", "label": "ab"[number % 2] if number != 777 else "c"} for number in range(2000)]
+    task = ({"kind": "classification", "examples": 0} if words else LABELS) | words | {"eval": "null"}
+    config = completed(tmp_path, rows, task, "trainable=head", "per_direction_batch_size=4")
+    task = load_task(config, load_tokenizer(config.model_keys))
+    batch = task.batch(range(task.train_size))
+    assert task.train_size < 100 and batch["right" if words else "labels"].bincount()[2] == 1
 
 
 @pytest.mark.parametrize(("count", "task", "steps"), [(16, {}, 16), (64, {}, 32), (640, {}, 40), (64, LABELS, 4)])

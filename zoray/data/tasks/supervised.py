@@ -19,6 +19,7 @@ from zoray.data.tokens import Example, common_tokens, join
 from zoray.generation.generator import Generator
 from zoray.model.forward.batch import IGNORED, Batch, at_masks
 from zoray.model.forward.objective import Candidates, Objective, Text
+from zoray.schema.prompt import label_text
 from zoray.schema.tasks.base import TaskSection
 from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 
@@ -101,6 +102,10 @@ class Classification(Task[ClassificationTask]):
             row[numbers.long()] = 1.0
         return {**batch, "labels": labels}
 
+    def _classes_of(self, row: Row) -> list[int]:
+        cells, place = row
+        return self.classes.of_cell(cells[self.settings.label_column], self.settings, place)
+
 
 class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
     """`kind: multiple_choice`, and `kind: classification` with a prompt.
@@ -134,6 +139,10 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
             weights = class_weights(config, numbers_of_words(self.settings), rows)
             own.class_weights = torch.tensor(weights, dtype=torch.float64)
         self.objective = self._own_objective = own
+
+    def _classes_of(self, row: Row) -> list[str]:
+        cells, _ = row
+        return [label_text(cells[self.settings.label_column])] if isinstance(self.settings, LabelWordsTask) else []
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
         """Return a row for each choice, or for the right one alone."""
