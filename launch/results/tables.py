@@ -35,7 +35,9 @@ _MOST_KEYS = 256
 _MOST_UNUSED = 1000
 """Columns of a table beyond those of its widest row."""
 
-_FORMULA = re.compile(r"[\t\r]|\s*[-+=@＝＋－＠]")  # noqa: RUF001 (spreadsheets take the wide forms too)
+_FORMULA = re.compile(r"(?s)[\t\r]|\s*+([-+=＝＋－]|[@＠](?=.*?(\w\s?\(|\|)))")  # noqa: RUF001 (the wide forms count too)
+"""A cell that a spreadsheet may run. Behind `@`, that takes a call or a link to a program: a mention stays text."""
+
 _NUMBER = re.compile(r"[-+]?(\d++([.,]\d*+)?|[.,]\d++)([eE][-+]?\d++)?")
 
 _ARROW_ERRORS = (pa.ArrowException, OverflowError, TypeError, UnicodeError)

@@ -112,8 +112,9 @@ def test_an_option_names_the_input(run, zoray):
 
 def test_the_apostrophes_are_counted(run, zoray):
     number = "-" + "1" * 1_000_000  # a pattern that tries every split of the digits would take hours
-    Path("in.csv").write_text(f"text,note\n@shop {GOOD},{number}x\n{GOOD},{number}\n")
+    Path("in.csv").write_text(f"text,note\n@shop {GOOD},{number}x\n@SUM(1),{number}\n")
     assert "2 cells" in zoray("predict", run, "in.csv", "--to", "out.csv").err
+    assert [cells[0] for cells in cells_of("out.csv")[1:]] == [f"@shop {GOOD}", "'@SUM(1)"]
     assert not zoray("predict", run, "in.csv", "--to", "out.jsonl").err
 
 
