@@ -84,8 +84,7 @@ def batch(by: str) -> str:
 
 def speed(by: str = "run") -> str:
     """Return the distinct examples per second. Gauges follow a scaling at once, unlike a counter's rate."""
-    steps = f"{latest('examples_per_second', by)} / {latest('step_examples', by)}"
-    return f"{batch(by)} * {steps}"
+    return latest("examples_per_second", by)
 
 
 def only(estimator: str, expression: str) -> str:

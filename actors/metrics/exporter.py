@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from actors.membership.names import replica_guest
 from actors.membership.roster import Membership, ReplicaPhase, gpu_of, machine_of
 from actors.metrics.metrics import exported
-from actors.metrics.status import Progress, Split
+from actors.metrics.status import Progress, Split, distinct_per_second
 from actors.protocol.messages import Counters, StepRecord
 from actors.protocol.state import State
 from zoray.ledger.evaluation import LOSS, CompletionReport, Evaluation, Metric
@@ -255,6 +255,8 @@ class Exporter:
         for gauge in self._of_columns:
             if gauge.column in row and (gauge.with_privacy or not is_private):
                 self._series(gauge.name).set(row[gauge.column])
+        if not is_private and (speed := distinct_per_second(row)) is not None:
+            self._series("examples_per_second").set(speed)
         for function, mean in by_function(row).items():
             self._series("function_reward", function).set(mean)
         for guest, passes in record.guest_passes.items():

@@ -312,3 +312,11 @@ def after_row(progress: Progress, row: Mapping[str, Any]) -> Progress:
 def evaluation_of(row: Mapping[str, Any]) -> Evaluation:
     """Return the evaluation in a row of the table of evaluations."""
     return Evaluation.of_row(row)
+
+
+def distinct_per_second(row: Mapping[str, float]) -> float | None:
+    """Return the distinct examples per second of a step's row. Its own column counts each one for each direction."""
+    speed = row.get("examples_per_second")
+    if speed is None or "distinct_examples" not in row:
+        return speed
+    return speed * row["distinct_examples"] / row["batch_size"]

@@ -124,7 +124,7 @@ class Trackers:
             values[f"train/{self._metric.name}"] = self._metric.value(values["train/loss"])
             seconds = self._mean("seconds") or math.nan
             values["train/tokens_per_second"] = self._mean("tokens") / seconds
-            values["train/examples_per_second"] = self._mean("batch_size") / seconds
+            values["train/examples_per_second"] = self._mean("distinct_examples") / seconds
             values |= _latest(self._rows[-1])
             columns = {column for row in self._rows for column in row if column.startswith(OF_FUNCTION)}
             values |= {f"train/{column.replace(':', '.')}": self._mean(column) for column in columns}

@@ -14,7 +14,7 @@ from actors.metrics.metrics import METRICS
 from actors.metrics.overview import flatten, overview
 from actors.metrics.public import public_status, public_text
 from actors.metrics.record import SHOWN_WARNINGS, RecordReader, Row, RunRecord
-from actors.metrics.status import ReplicaStatus, RunStatus, after_row, position
+from actors.metrics.status import ReplicaStatus, RunStatus, after_row, distinct_per_second, position
 from zoray.ledger.evaluation import OF_METRIC, Metric
 from zoray.masking import mask_secrets
 from zoray.step.rollouts.statistics import OF_FUNCTION
@@ -128,7 +128,7 @@ def _history(record: RunRecord) -> Row:
     functions = [name for row in record.steps[-1:] for name in row if name.startswith(OF_FUNCTION)]
     charted = [metric for metric in METRICS if metric.chart]
     steps = _columns(record.steps, (*_OF_STEPS, *(metric.column for metric in charted), *functions), progress.metric)
-    if any(speeds := [_distinct_per_second(row) for row in record.steps]):
+    if any(speeds := [distinct_per_second(row) for row in record.steps]):
         steps["examples_per_second"] = speeds
     history = {
         "steps": steps,
@@ -146,13 +146,6 @@ def _history(record: RunRecord) -> Row:
         texts = {rank: mask_secrets(record.samples[f"{rank}_completion"]) for rank in _RANKS}
         history["completions"] = [{"rank": rank, "text": _text(text)} for rank, text in texts.items()]
     return history
-
-
-def _distinct_per_second(row: Row) -> float | None:
-    speed: float | None = row.get("examples_per_second")
-    if speed is None or "distinct_examples" not in row:
-        return speed
-    return float(speed * row["distinct_examples"] / row["batch_size"])
 
 
 def _evaluations(rows: Sequence[Row], metric: Metric) -> dict[str, list[Any]]:
