@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
+import psutil
 import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -107,7 +108,7 @@ class _Starter:
 
 
 def wait_for_end(gcs_address: str, job: str) -> None:
-    """Return when a job has ended. The process that calls this holds a server's lifeline.
+    """Return when a job or this machine's raylet has ended. The process that calls this holds a server's lifeline.
 
     The server cannot ask Ray itself: gRPC does not survive a fork.
 
@@ -115,8 +116,9 @@ def wait_for_end(gcs_address: str, job: str) -> None:
         RayError: Ray's head does not reply.
     """
     is_alive = watch_job(gcs_address, job)
+    raylet = psutil.Process(int(os.environ.get("RAY_RAYLET_PID", os.getpid())))  # a driver's environment lacks it
     heard = time.monotonic()
-    while True:
+    while raylet.is_running() and raylet.status() != psutil.STATUS_ZOMBIE:
         try:
             if not is_alive():
                 return

@@ -9,7 +9,7 @@ import sys
 import psutil
 import pytest
 
-from actors.replica.fork_server import ADDRESS_VARIABLE
+from actors.replica.fork_server import ADDRESS_VARIABLE, is_running
 from launch.control import Run
 from tests.support.ray_nodes import TIMEOUT, Cluster, until
 
@@ -52,8 +52,14 @@ def test_a_jobs_fork_servers_start_its_replicas_keep_no_machine_busy_and_end_wit
     cluster.reach("a", cluster.steps("a") + 2, run)
 
     del cluster.env["RAY_JOB_CONFIG_JSON_ENV_VAR"]
-    cluster.add()
+    spare = cluster.add()
     subprocess.run([sys.executable, "-c", SPARE_MACHINE], env=cluster.env, check=True, timeout=TIMEOUT)
+
+    (raylet,) = (child for child in psutil.Process(spare.pid).children() if child.name() == "raylet")
+    (node,) = (word.removeprefix("--node_id=") for word in raylet.cmdline() if word.startswith("--node_id="))
+    assert is_running(f"zoray-01000000-{node}")
+    raylet.kill()
+    until(lambda: not is_running(f"zoray-01000000-{node}"), "the end of a dead raylet's fork server")
 
     Run(str(cluster.folder / "runs" / "a")).stop()
     assert run.wait(TIMEOUT) == 130, cluster.output("train")
