@@ -49,6 +49,16 @@ def test_the_workers_score_and_answer(cluster):
     assert "AutoscalingCoordinator" not in actor_names(JobServer(apart.http))
 
 
+def test_a_file_of_the_laptop_is_scored(cluster):
+    apart, _ = cluster
+    file = write_csv(apart.laptop / "test rows.csv", labeled_rows(13, first=500))
+    _, _, expected = evaluation(str(apart.runs / "r"), None, "runs", [f"task.eval={file}"])
+    scores = json.loads(apart.shell("zoray eval r 'task.eval=test rows.csv' --json 2>/dev/null"))
+    assert (scores["count"], scores["correct"]) == (13, expected.correct)
+    assert scores["loss"] == pytest.approx(expected.loss)
+    assert f"{expected.correct} of 13 answers are right" in apart.shell("zoray answers r 'task.eval=test rows.csv'")
+
+
 def test_a_worker_is_killed_and_all_rows_come_home_in_their_order(cluster):
     apart, workers = cluster
     rows = [{"id": str(number), "review": row["text"]} for number, row in enumerate(labeled_rows(1000, first=90))]
