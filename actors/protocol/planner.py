@@ -175,10 +175,10 @@ class _Plan:
         Each sweep fills the stages anew. With a delay, a pipeline that is left out gets the next step. So two of them
         do better to take a step of two passes each, in turn, than to share every step.
         """
-        settings = self._state.settings_of(items[0])
-        if not (settings.delay and names and items[0].kind is Kind.PASS) or self._to_beat.keys() & items:
+        delay = self._state.settings.delay
+        if not (delay and names and items and items[0].kind is Kind.PASS) or self._to_beat.keys() & items:
             return 0.0
-        share = math.ceil(len(settings.committer.passes) * (1 + settings.delay) / len(names))
+        share = math.ceil(len(self._state.settings_of(items[0]).committer.passes) * (1 + delay) / len(names))
         rounds = min(share, *(self._state.members[name].stages for name in names)) - 1
         return (rounds + 0.5) * min(seconds[name] for name in names) if rounds else 0.0
 
