@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import itertools
 import os
@@ -82,6 +83,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # the imported modules stay, and each full collection would walk them for seconds
+    atexit.register(gc.unfreeze)  # or Triton reports its objects as leaks
 
 
 @pytest.fixture(scope="session", autouse=True)

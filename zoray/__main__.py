@@ -16,9 +16,20 @@ def main() -> None:
         environment = {"PYTHONIOENCODING": "ascii", **os.environ, "PYTHONUTF8": "1"}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
     gc.set_threshold(20_000)  # at Python's 700, collections take a tenth of the time of imports
-    atexit.register(gc.freeze)  # with torch imported, the collections at the exit take seconds
+    atexit.register(_skip_collections)
     # The one place where the core reaches up: `launch` is safe to import only after `zoray.own_process`.
     import_module("launch.cli").main()
+
+
+def _skip_collections() -> None:
+    """Let the process end without collecting garbage, which takes a second once torch is imported.
+
+    Triton's bindings would then list each object that is left as a leak, so the error stream ends here.
+    """
+    gc.freeze()
+    if "triton" in sys.modules and sys.stderr:
+        sys.stderr.flush()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
 
 
 if __name__ == "__main__":
