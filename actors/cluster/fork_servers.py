@@ -30,10 +30,9 @@ _IN_BACKGROUND = ("sh", "-c", '"$@" &', "sh")
 """Runs a command as an orphan. Ray kills the children of a worker that ends."""
 
 _HIDING_VARIABLE = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
-_HIDES_GPUS = tuple(map(int, ray.__version__.split(".")[:2])) < (2, 56) or _HIDING_VARIABLE in os.environ
-"""Whether Ray may hide all GPUs from an actor that reserves none. The server's libraries would remember that."""
+"""Lets Ray hide all GPUs from an actor that reserves none. The server's libraries would remember that."""
 
-_SEEING_GPUS = {"env_vars": {_HIDING_VARIABLE: "0"}} if _HIDES_GPUS else None
+_SEEING_GPUS = {"env_vars": {_HIDING_VARIABLE: "0"}} if _HIDING_VARIABLE in os.environ else None
 """Runtime environment of the actor that starts a server. With any, a worker imports Ray twice before it begins."""
 
 _LONGEST_OUTAGE = 80.0

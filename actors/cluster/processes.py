@@ -159,7 +159,7 @@ class ReplicaProcesses(Link):
 
 
 async def _wait_until_placed(group: PlacementGroup) -> None:
-    """Wait while Ray looks for a group's room. In Ray 2.52, `group.ready()` would also wait for a new worker."""
+    """Wait while Ray looks for a group's room. `group.ready()` may also wait for a new worker."""
     while (await asyncio.to_thread(placement_group_table, group))["state"] not in ("CREATED", "REMOVED"):
         await asyncio.sleep(_RESERVE_INTERVAL)
 

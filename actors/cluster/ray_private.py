@@ -28,7 +28,7 @@ _HEAD_TIMEOUT = 30.0
 """Seconds without a reply after which Ray's head counts as gone."""
 
 _NEVER_PACKED = (".git", ".venv", "venv", "__pycache__")
-"""What newer versions of Ray leave out of every working directory."""
+"""What Ray leaves out of every working directory."""
 
 _SLOWER = "Ray starts more slowly"
 _NO_NOTES = "replicas cannot tell their progress, and slow work needs a longer stall_timeout"
@@ -262,9 +262,10 @@ def packed_paths(folder: Path, excludes: Collection[str]) -> set[Path]:
     matcher = find("ray._private.runtime_env.packaging:_get_excludes", loss)
     packed: set[Path] = set()
     if walk and matcher:
-        options: dict[str, Any] = {"logger": logging.Logger("unheard", logging.ERROR)}
-        if "include_gitignore" in inspect.signature(walk).parameters:
-            options["include_gitignore"] = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
+        options = {
+            "logger": logging.Logger("unheard", logging.ERROR),
+            "include_gitignore": os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1",
+        }
         with suppress(OSError, ValueError):  # the upload itself says what cannot be read
             walk(folder, [matcher(folder, [*_NEVER_PACKED, *excludes])], packed.add, **options)
     return packed

@@ -12,7 +12,7 @@ from actors.fleet.fleet import Fleet
 from actors.metrics.journal import Journal
 from actors.storage.doubts import DoubtsTable
 from actors.storage.keeper import Keeper
-from zoray.ledger.store.base import R, RunStore
+from zoray.ledger.store.base import RunStore
 from zoray.ledger.store.lock import Term
 from zoray.run.folder import RunFolder
 
@@ -28,7 +28,7 @@ class StoreCalls:
         self.is_waiting = False
         self._store = store
 
-    async def __call__(self, function: Callable[..., R], *arguments: Any) -> R:
+    async def __call__[R](self, function: Callable[..., R], *arguments: Any) -> R:
         with self.waiting():
             return await self._store.off_loop(function, *arguments)
 

@@ -236,11 +236,11 @@ class Handshake:
                 break  # what was committed meanwhile comes along with its first request
         return step
 
-    async def _ask(self, replica: Link, stage: Stage, request: records.Request[records.Result]) -> records.Result:
+    async def _ask[Result](self, replica: Link, stage: Stage, request: records.Request[Result]) -> Result:
         """Let all processes of a replica run the request of a stage. Return the reply of the first."""
         return (await self._reach(replica, stage, replica.ask(request)))[0]
 
-    async def _reach(self, replica: Link, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
+    async def _reach[Result](self, replica: Link, stage: Stage, call: Awaitable[Result]) -> Result:
         """Wait for the call that does a stage, and log the replica's progress meanwhile."""
         with self._stalls.awaiting(replica, stage.name, stage.value):
             result = await replica.reach(stage, call, on_progress=partial(self._say_progress, replica))

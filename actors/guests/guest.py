@@ -8,7 +8,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from actors.fleet.fleet import Fleet
 from actors.guests.link import GuestLink
@@ -22,8 +22,6 @@ from actors.transport.tasks import wait_at_most
 from zoray.ledger.store.lock import Term
 from zoray.ledger.store.mail import Mailboxes, MailError
 from zoray.schema import RunConfig
-
-_T = TypeVar("_T")
 
 _PROGRESS_LENGTH = 300
 """Characters of a guest's line of progress that reach the log."""
@@ -53,7 +51,7 @@ class Lead(Protocol):
     @property
     def is_crowded(self) -> bool: ...
 
-    async def call(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
+    async def call[T](self, function: Callable[..., T], *arguments: Any) -> T: ...
 
     def announce(self) -> None: ...
 

@@ -18,7 +18,7 @@ from actors.protocol.wire import CLASS_COUNT, decode_reply, encode_request
 from actors.transport import records
 from actors.transport.link import Link, Outcome
 from actors.transport.mail import MAX_INLINE, MAX_PARCEL, Answer, AskDtype, AwaitLoad, Order
-from actors.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
+from actors.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request
 from zoray.errors import ResourceError, RunError, ZorayError, reason
 from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, SLOPE_BLOCK, read_header
 from zoray.ledger.framing import encode_header
@@ -138,7 +138,7 @@ class GuestLink(Link):
         order = Order(0, self.own_name, (request,))
         return (await self._exchange(order, len(self.nodes), _RECORDS_SIZE)).replies[rank]
 
-    async def ask(self, request: Request[Result]) -> list[Result]:
+    async def ask[Result](self, request: Request[Result]) -> list[Result]:
         if isinstance(request, records.Join):
             self._most_bytes[Kind.PASS] = most_pass_bytes(self.config, request.header)
             self._most_bytes[Kind.EVAL] = most_evaluation_bytes(self.config, request.header)
@@ -172,7 +172,7 @@ class GuestLink(Link):
         self._reports = []
         return reports
 
-    async def _ask(self, request: Request[Result], count: int) -> list[Result]:
+    async def _ask[Result](self, request: Request[Result], count: int) -> list[Result]:
         most_bytes = MAX_PARCEL if isinstance(request, records.MakeTrainableFile) else _RECORDS_SIZE
         answer = await self._exchange(Order(0, self.own_name, (records.write_request(request),)), count, most_bytes)
         if answer.size > most_bytes:

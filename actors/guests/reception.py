@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.fleet.fleet import Fleet
 from actors.guests.guest import Guest
@@ -28,8 +28,6 @@ from zoray.ledger.store.base import RunStore
 from zoray.ledger.store.lock import Term
 from zoray.ledger.store.mail import GUESTS, MAX_NAMES, MAX_SESSIONS, Mailboxes, MailError
 from zoray.schema import RunConfig
-
-_T = TypeVar("_T")
 
 _THREADS = 48
 """Requests at a time. The store's client has 64 connections, and a commit must find a free one."""
@@ -91,7 +89,7 @@ class Reception:
                     await self.parcels.remove_all()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
+    async def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that waits for the store."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 

@@ -337,7 +337,7 @@ class OwnReplicas:
         await self._with_progress(replica, Stage.LOADING, link.load(link.name, config, self._terms.snapshots))
         self._say(f"replica {link.name} has loaded the model")
 
-    async def _with_progress(self, replica: _Replica, stage: Stage, call: Awaitable[records.Result]) -> records.Result:
+    async def _with_progress[Result](self, replica: _Replica, stage: Stage, call: Awaitable[Result]) -> Result:
         """Wait for the call that does a stage, and pass the replica's lines of progress on."""
         link = replica.link
         numbers = itertools.count()
@@ -404,7 +404,7 @@ class OwnReplicas:
         self._on_change()
 
 
-async def _watched(replica: _Replica, call: Awaitable[records.Result]) -> records.Result:
+async def _watched[Result](replica: _Replica, call: Awaitable[Result]) -> Result:
     """Wait for a call to a replica, and keep `standing` up to date. The next heartbeat takes that to the lead."""
 
     async def watch() -> None:

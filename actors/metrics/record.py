@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from actors.metrics.status import RunStatus
 from actors.metrics.timeline import Timeline
@@ -16,7 +16,6 @@ from zoray.ledger.store.base import LOG
 from zoray.run.folder import RunFolder, Table, read_row, table_name
 
 Row = dict[str, Any]
-T = TypeVar("T")
 
 PAGE_ROWS = 500
 """Number of rows of a table that a page draws, at most."""
@@ -78,7 +77,7 @@ class RecordReader:
         )
 
 
-class _Follower(Generic[T]):
+class _Follower[T]:
     """Folds the whole lines of a growing text into a value, and starts anew if the text was cut back."""
 
     def __init__(self, folder: RunFolder, name: str, new: Callable[[], T], add: Callable[[T, bytes], None]) -> None:

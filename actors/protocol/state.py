@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from operator import attrgetter
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from actors.protocol.member import Member, Status
 from actors.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Payload
@@ -17,8 +17,6 @@ from zoray.schema.plan import Extent
 from zoray.spsa.methods.probes import StepUpdate
 from zoray.step.pacing.pace import Stride, progress_at
 from zoray.step.records import Kind
-
-_T = TypeVar("_T")
 
 
 class Phase(Enum):
@@ -351,9 +349,9 @@ class State:
         self.phase = Phase.FINISHED
         actions.append(finish)
 
-    def compute(
-        self, inputs: Iterable[object], function: Callable[[], _T], now: float, actions: list[Action]
-    ) -> _T | None:
+    def compute[T](
+        self, inputs: Iterable[object], function: Callable[[], T], now: float, actions: list[Action]
+    ) -> T | None:
         """Return `function()`, or None while a thread is still computing it. An error of the function is raised here.
 
         Summing a step's results takes seconds with a large adapter, and must not block the coordinator's loop. So the
@@ -376,7 +374,7 @@ class State:
             return None
         if self.computed.error is not None:
             raise self.computed.error
-        return cast(_T, self.computed.value)
+        return cast(T, self.computed.value)
 
     def copy(self) -> State:
         """Return a state that can be changed without changing this one. Fields of type `Mapping` are shared."""

@@ -19,7 +19,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from actors.replica.checked import CheckedReplica, check_replica
 from actors.replica.joined import JoinedReplica
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
 
 _LOOK_TIMEOUT = 10.0
 """Seconds to find out which files a machine has."""
-
-_Built = TypeVar("_Built")
 
 
 class ReplicaActor:
@@ -210,10 +208,10 @@ class ReplicaActor:
         """Return the memory in use, and what is new since the last call: transfers, completions and warnings."""
         return self.joined.report()._replace(warnings=self._warnings.take())
 
-    def _get(self, kind: type[_Built], request: str) -> _Built:
+    def _get[Built](self, kind: type[Built], request: str) -> Built:
         if kind not in self._built:
             raise RunError(f"The replica has got a request that needs `{request}` before it.")
-        built: _Built = self._built[kind]
+        built: Built = self._built[kind]
         return built
 
     def _redact_output(self) -> None:

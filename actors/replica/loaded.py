@@ -40,7 +40,7 @@ class LoadedModel:
     process: Process
     model: Any
     make_memory: Any
-    task: Task
+    task: Task[Any]
     metrics: Metrics | None
     reference: Reference
 

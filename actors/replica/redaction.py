@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TextIO
+from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
 from actors.transport.comparison import is_here
 from actors.transport.records import Transfers
@@ -89,7 +89,7 @@ class Redaction:
         """Return whether a logged warning may leave the machine."""
         return True
 
-    def data_facts(self, task: Task) -> DataFacts:
+    def data_facts(self, task: Task[Any]) -> DataFacts:
         """Return what the coordinator may know of a task's data."""
         return DataFacts(task.train_size, task.digest, task.tokens_per_example, task.eval_digest, {}, [])
 
@@ -221,7 +221,7 @@ class _AtSite(_HiddenData):
 class _Private(_HiddenData):
     """Also hides the exact size of the data, and the time and memory of passes, which grow with the sampled rows."""
 
-    def data_facts(self, task: Task) -> DataFacts:
+    def data_facts(self, task: Task[Any]) -> DataFacts:
         from zoray.step.gradients.curator import Curator
 
         curator = Curator(self._config, task)

@@ -39,19 +39,19 @@ class Transport(ABC):
     async def look(self, config: RunConfig) -> NodesSeen | None:
         """Return the live machines with their room for such processes, or None if that is not known now."""
 
-    async def watch(self, report: Callable[[dict[str, bool]], None]) -> None:  # noqa: B027
+    async def watch(self, report: Callable[[dict[str, bool]], None]) -> None:
         """Report again and again whether each machine answers, if machines can fall silent."""
 
-    def provide(self, config: RunConfig, members: Membership) -> None:  # noqa: B027
+    def provide(self, config: RunConfig, members: Membership) -> None:
         """Ask for machines for the replicas that have none. It is called after each `look`."""
 
-    async def hold(self, node: str, gpus: Collection[str]) -> None:  # noqa: B027
+    async def hold(self, node: str, gpus: Collection[str]) -> None:
         """Keep new processes off these GPUs of a machine, and off no others. The names are those of `NameGpus`."""
 
-    def wait_for_first_machine(self, config: RunConfig) -> None:  # noqa: B027
+    def wait_for_first_machine(self, config: RunConfig) -> None:
         """Note that no replica has had a machine yet. Raise `ResourceError` if none will come."""
 
-    def withdraw(self, config: RunConfig) -> None:  # noqa: B027
+    def withdraw(self, config: RunConfig) -> None:
         """Ask for no more machines."""
 
     def reducer_hosts(self, config: RunConfig) -> ReducerHosts | None:

@@ -25,7 +25,7 @@ from actors.protocol.member import THROUGH_RAY, RoundTrip
 from actors.protocol.messages import Failed, Item, Reply
 from actors.protocol.wire import decode_replies, encode_request, items_of
 from actors.transport import records
-from actors.transport.records import Request, Result
+from actors.transport.records import Request
 from zoray.errors import ResourceError, ZorayError
 from zoray.ledger.header import Header
 from zoray.ledger.store.lock import Term
@@ -154,7 +154,7 @@ class Link(ABC):
         line, at = self._latest_progress
         return line if time.monotonic() - at < _PROGRESS_SHOWN else self.stage.value
 
-    def start(self) -> None:  # noqa: B027
+    def start(self) -> None:
         """Ask for new processes, without waiting for them, unless the other end starts its own."""
 
     def find(self) -> bool:
@@ -179,7 +179,7 @@ class Link(ABC):
     def release(self, *, healthy: bool) -> None:
         """End the processes, or keep healthy ones for another run after an `End`."""
 
-    def refuse(self, error: ZorayError) -> None:  # noqa: B027
+    def refuse(self, error: ZorayError) -> None:
         """Note why the replica cannot join. Its end follows."""
 
     def checked(
@@ -215,7 +215,7 @@ class Link(ABC):
         silent = "says nothing: it is stopped, holds Python's interpreter lock, or does not have the request"
         return [f"stands in `{one.request}`, at {one.stacks}" if one and one.stacks else silent for one in pulses]
 
-    async def until_reached(self, rank: int, request: bytes, call: Callable[..., Awaitable[Result]]) -> Result:
+    async def until_reached[Result](self, rank: int, request: bytes, call: Callable[..., Awaitable[Result]]) -> Result:
         """Repeat the call that brings a request to a process, while that cannot be reached.
 
         The call gets the keywords `number` and `after` of `serve`. By those, a process runs each request only once, and
@@ -237,7 +237,7 @@ class Link(ABC):
             if self._work_calls.get(rank) == order["number"]:
                 del self._work_calls[rank]
 
-    async def ask(self, request: Request[Result]) -> list[Result]:
+    async def ask[Result](self, request: Request[Result]) -> list[Result]:
         """Return the reply of each process.
 
         Raises:
@@ -272,7 +272,7 @@ class Link(ABC):
         """Keep the processes from ending as orphans. Return handles of their replies."""
         return self.post(records.write_request(records.Claim(self._tenant, self._term.epoch)))
 
-    async def reach(
+    async def reach[Result](
         self,
         stage: Stage,
         call: Awaitable[Result],
@@ -297,7 +297,7 @@ class Link(ABC):
             say(line)
 
         try:
-            async with asyncio.timeout(timeout) as deadline:  # wait_for of Python 3.11 can miss a cancellation
+            async with asyncio.timeout(timeout) as deadline:
                 if on_progress is not None:
                     following = asyncio.create_task(self._follow_progress(partial(note, on_progress)))
                 return await call
@@ -437,7 +437,7 @@ class Link(ABC):
         if not self._term.supervised or self._term.holds():
             self.release(healthy=healthy)
 
-    async def _ask_one(self, rank: int, request: Request[Result]) -> Result:
+    async def _ask_one[Result](self, rank: int, request: Request[Result]) -> Result:
         try:
             return records.read_reply(request, await self.send(rank, records.write_request(request)))
         except Exception:

@@ -17,10 +17,10 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
-from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, dataclass_transform, get_args
+from types import get_original_bases
+from typing import Annotated, Any, ClassVar, NamedTuple, cast, dataclass_transform, get_args
 
 from pydantic import BaseModel, GetPydanticSchema, NonNegativeInt, TypeAdapter, ValidationError
-from typing_extensions import get_original_bases
 
 from zoray.errors import RunError, ZorayError, reason
 from zoray.ledger.evaluation import CompletionReport
@@ -29,8 +29,6 @@ from zoray.run.identity import Identity
 from zoray.schema import RunConfig
 from zoray.schema.memory import MemoryKindName
 from zoray.schema.plan import Extent
-
-Result = TypeVar("Result")
 
 NO_RESULTS = b""
 """The reply of a pipeline's shard to work whose results rank 0 has."""
@@ -144,7 +142,7 @@ class ProcessReport(NamedTuple):
 
 
 @dataclass_transform(frozen_default=True)
-class Request(Generic[Result]):
+class Request[Result]:
     """A request whose reply is a `Result`. It is a frozen dataclass of the arguments of the replica's `method`."""
 
     method: ClassVar[str]
@@ -349,7 +347,7 @@ def read_request(data: bytes, allowed: Iterable[type[Request[Any]]] = ()) -> Req
     return cast(Request[Any], _read(data, kinds, "request"))
 
 
-def read_reply(request: Request[Result], data: bytes, tame: Filter | None = None) -> Result:
+def read_reply[Result](request: Request[Result], data: bytes, tame: Filter | None = None) -> Result:
     """Return the result of a request.
 
     Raises:
@@ -363,7 +361,7 @@ def read_reply(request: Request[Result], data: bytes, tame: Filter | None = None
     return cast(Result, result)
 
 
-def read_value(data: bytes, kind: type[Result], tame: Filter | None = None) -> Result:
+def read_value[Result](data: bytes, kind: type[Result], tame: Filter | None = None) -> Result:
     """Return the value that `write_reply` was given, or raise `MalformedRecord`."""
     return cast(Result, _read(data, {"reply": kind}, kind.__name__.lower(), tame))
 

@@ -18,7 +18,7 @@ from typing import Any, Protocol, cast
 from actors.transport.reducer import Reducer, SumOrder, Unusable
 from actors.transport.reducer_shares import choose, share_blocks
 from zoray.step.codecs.columns import Columns
-from zoray.step.codecs.jobs import Add, Compare, Job, Mean, MeanBlocks, Value
+from zoray.step.codecs.jobs import Add, Compare, Job, Mean, MeanBlocks
 from zoray.step.codecs.rounding import Rounding
 from zoray.step.codecs.slices import Cut
 from zoray.step.codecs.sum_check import SumCheck
@@ -157,7 +157,7 @@ class SplitSum:
         self._hosts.close()
         self.follow({}, 0)
 
-    def run(self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
+    def run[Value](self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
         entries = self._entries(messages, keeps_others=isinstance(job, Compare))
         is_split = any(isinstance(message, SplitSketches) for message in messages)
         tries_alone = False

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "benchmarks" / "support"
@@ -27,10 +27,8 @@ TINY_MARK = "tiny-benchmarks"
 IS_TINY = (ROOT / TINY_MARK).exists()
 """Whether this is the copy of the checkout in which tests/benchmarks runs the scripts."""
 
-T = TypeVar("T")
 
-
-def sized(real: T, tiny: T) -> T:
+def sized[T](real: T, tiny: T) -> T:
     """Return a size of the real measurement, or the one with which the tests only show that its script runs."""
     return tiny if IS_TINY else real
 

@@ -11,9 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
-
-from typing_extensions import override
+from typing import Any, ClassVar, NamedTuple, override
 
 from actors.metrics.machine_time import seconds_in
 from benchmarks.support.commands import rows, zoray

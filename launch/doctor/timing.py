@@ -8,15 +8,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import fmean
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
 from zoray.step.batches import Batches
 from zoray.step.records import Kind, Step
 from zoray.step.step import Committer, Worker
-
-_T = TypeVar("_T")
 
 _SECONDS = 5.0
 """Time after which no further step begins."""
@@ -73,11 +71,11 @@ def _evenly(total: int, most: int) -> list[int]:
     return [math.floor((index + 0.5) * total / count) for index in range(count)]
 
 
-def _run(worker: Worker, kind: Kind, works: Sequence[Callable[[], _T]]) -> list[_T]:
+def _run[T](worker: Worker, kind: Kind, works: Sequence[Callable[[], T]]) -> list[T]:
     return worker.replica.memory.sweep(works) if kind in worker.swept else [work() for work in works]
 
 
-def _timed(work: Callable[[], _T]) -> tuple[_T, float]:
+def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
     started = time.perf_counter()
     result = work()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 from urllib.parse import urljoin, urlsplit
 
 import requests
@@ -20,8 +20,6 @@ from launch.jobs.access import bypass_proxy, find_headers, trusted_certificates
 from launch.jobs.failures import LINK_ERRORS, explain, is_transient
 from zoray.errors import ConfigError
 from zoray.masking import has_login
-
-_T = TypeVar("_T")
 
 RETRY_SECONDS = 120.0
 """Seconds for which a request is repeated, from its first failure on."""
@@ -106,7 +104,7 @@ class Dashboard:
             self.address = moved
         raise requests.HTTPError(response=response)
 
-    def retrying(self, attempt: Callable[[], _T]) -> _T:
+    def retrying[T](self, attempt: Callable[[], T]) -> T:
         """Call a function that sends a request and reads its reply, until it succeeds.
 
         `urllib3.Retry` would not repeat a reply that is cut short, and counts attempts instead of seconds.

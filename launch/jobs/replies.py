@@ -104,7 +104,7 @@ def _receive(
         job = server.job(job_id)
         content = server.read_file(job, f"{link}/{INDEX}")
         if content is None:
-            advice = "with token authentication, the cluster needs Ray 2.53 or later"
+            advice = "check that the head's log agent runs, as the dashboard's page Logs shows"
             raise ResourceError("Ray's dashboard does not serve the head's reply.", where=server.address, advice=advice)
         try:
             index = dict(json.loads(content))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, groupby, islice
 from statistics import median
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 from rich.text import Text
@@ -292,7 +292,7 @@ class _Preview:
         if cut := sum(example.cut for example in examples):
             self.warnings.append(cut_sentence(name, cut, len(examples)))
 
-    def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder, list[File]]]:
+    def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder[Any], list[File]]]:
         """Return an encoder for each form that the files have, with those files."""
         task = self._config.task
         return [
@@ -301,7 +301,7 @@ class _Preview:
         ]
 
     def _examples(
-        self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]], warn: Callable[[str], None]
+        self, split: Split, encoder: Encoder[Any], chunks: Iterable[list[Row]], warn: Callable[[str], None]
     ) -> Iterable[Example]:
         encode: Encode = encoder.encode
         if self._classes is not None:

@@ -3,21 +3,20 @@
 cloudpickle leaves out those of a class, and fails if those of a function name what only type checkers import.
 """
 
+import inspect
 import typing
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FunctionType
 from typing import Any
 
-from typing_extensions import Format, get_annotations
-
 
 def with_class_annotations(owner: type, reduced: Any) -> Any:
     """Return what cloudpickle has made of a class, with the annotations among its attributes."""
     try:
-        annotations = get_annotations(owner)
+        annotations = inspect.get_annotations(owner)
     except NameError:
-        annotations = get_annotations(owner, format=Format.STRING)
+        annotations = _as_texts(owner)
     if annotations:
         attributes, _ = reduced[2]
         attributes.pop("__annotations_cache__", None)
@@ -30,10 +29,10 @@ def readable_annotations(function: Any) -> Iterator[None]:
     """During the block, a function has its annotations as texts if they cannot be evaluated."""
     annotate = None
     try:
-        get_annotations(function)
+        inspect.get_annotations(function)
     except NameError:
         annotate = function.__annotate__
-        function.__annotations__ = get_annotations(function, format=Format.STRING)
+        function.__annotations__ = _as_texts(function)
     try:
         yield
     finally:
@@ -47,3 +46,9 @@ def evaluate_annotations(function: FunctionType, reduced: Any) -> None:
     if any(isinstance(annotation, str) for annotation in attributes["__annotations__"].values()):
         with suppress(Exception):  # a name may exist for type checkers alone
             attributes["__annotations__"] = typing.get_type_hints(function, include_extras=True)
+
+
+def _as_texts(owner: Any) -> dict[str, Any]:
+    from annotationlib import Format, get_annotations  # only a Python that has it can fail to evaluate them
+
+    return get_annotations(owner, format=Format.STRING)

@@ -133,7 +133,9 @@ def _questions(config: RunConfig, header: Header, forms: list[Form], tokenizer: 
             yield from _question(form, row, encoder, uncut, prompts)
 
 
-def _question(form: Form, row: Row, encoder: Encoder, uncut: Encoder, prompts: Questions) -> Iterator[_Question]:
+def _question(
+    form: Form, row: Row, encoder: Encoder[Any], uncut: Encoder[Any], prompts: Questions
+) -> Iterator[_Question]:
     """Yield the question of a row, unless training leaves the row out."""
     for example in list(encoder.encode(iter([deepcopy(row)])))[-1:]:  # a chat may have several
         tokens = list(example["tokens"])
@@ -152,7 +154,7 @@ def _question(form: Form, row: Row, encoder: Encoder, uncut: Encoder, prompts: Q
         yield _Question(form, prompt, reference, most)
 
 
-def _reference(row: Row, prompt: list[int] | None, encoder: Encoder) -> list[int]:
+def _reference(row: Row, prompt: list[int] | None, encoder: Encoder[Any]) -> list[int]:
     """Return the tokens of the trained text that follows a row's prompt, or of the right choice; or none.
 
     Args:

@@ -116,7 +116,7 @@ def _open(run: str, output_dir: str) -> OldRun:
     return OldRun(folder.path, {int(row["step"]): str(row["digest"]) for row in folder.rows("digests")})
 
 
-def _open_task(config: RunConfig) -> Task:
+def _open_task(config: RunConfig) -> Task[Any]:
     try:
         return load_task(config, load_tokenizer(config.model_keys))
     except DataError as error:
@@ -124,7 +124,7 @@ def _open_task(config: RunConfig) -> Task:
         raise DataError(error.what, where=error.where, advice=advice.strip()) from error
 
 
-def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, Header]:
+def _initial_replica(config: RunConfig, task: Task[Any]) -> tuple[Replica, Header]:
     """Return a replica at step 0, and the header of its ledger."""
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)
@@ -133,7 +133,7 @@ def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, Header]:
     return replica, ledger_header(config, identify(replica, task.digest, config), task, prepared=prepared)
 
 
-def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder) -> str:
+def _carry_ledger(old: OldRun, config: RunConfig, task: Task[Any], folder: RunFolder) -> str:
     """Write the old commits as today's, and replay them to every digest that the old replicas recorded."""
     if any(commit.coefficients is None for commit in old.commits):
         raise _NotReproduced("its steps also move along the directions of earlier ones (momentum)")
@@ -182,7 +182,9 @@ def _evaluation_row(row: dict[str, Any]) -> dict[str, Any]:
     return row | sums.columns()
 
 
-def _carry_snapshot(old: OldRun, config: RunConfig, task: Task, folder: RunFolder, why: str, lost: list[str]) -> str:
+def _carry_snapshot(
+    old: OldRun, config: RunConfig, task: Task[Any], folder: RunFolder, why: str, lost: list[str]
+) -> str:
     """Make the newest snapshot the base model of a run without commits, which goes on where the snapshot was taken."""
     by_old_commit = f"`zoray export` of commit {OLD_COMMIT}"
     with old.newest_snapshot() as snapshot:
@@ -217,7 +219,9 @@ def _carry_snapshot(old: OldRun, config: RunConfig, task: Task, folder: RunFolde
     )
 
 
-def _write_base(old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task, path: Path, lost: list[str]) -> None:
+def _write_base(
+    old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task[Any], path: Path, lost: list[str]
+) -> None:
     """Write the old run's model with the weights of a snapshot, adapters merged."""
     model: Any = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     parameters = dict(model.named_parameters())

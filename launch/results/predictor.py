@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from rich.console import Console
@@ -183,7 +183,7 @@ class Predictor:
         values = [-float(cost) if count > 0 else None for cost, count in zip(losses.sums, losses.counts, strict=True)]
         return list(map(Rewarded, prompts, objective.completions, objective.scoring.latest, values)), task.warnings
 
-    def _held_out(self, config: RunConfig) -> tuple[Task, Batches, HeldOut]:
+    def _held_out(self, config: RunConfig) -> tuple[Task[Any], Batches, HeldOut]:
         task = open_task(config, self._ledger, self._tokenizer, self._folder.address)
         batches = make_batches(config, task, self._replica.model, place_of(self._replica))
         self._scorer = HeldOut(self._replica, config, self._ledger.header, task.objective, self._scorer)

@@ -206,7 +206,7 @@ def _obstacle_to_gpu(config: RunConfig) -> str | None:
     return f"it needs {size(needed)} on a GPU, and {size(free)} are free" if needed > free else None
 
 
-def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") -> Task:
+def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") -> Task[Any]:
     """Open the run's task, with the tokens that are stored at its address `run`.
 
     Raises:
@@ -236,7 +236,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any, run: str = "") 
     return task
 
 
-def _has_examples_of_run(task: Task, header: Header) -> bool:
+def _has_examples_of_run(task: Task[Any], header: Header) -> bool:
     """Return whether the few-shot examples are the run's, as far as its header tells. Warn if it cannot tell."""
     if digest := header["identity"]["data"]:
         return task.digest == digest

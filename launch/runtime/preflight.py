@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 from importlib.util import find_spec
-from typing import TypeVar
 
 from launch.policy import policy_of
 from launch.runtime.volume import Storage
@@ -35,9 +34,6 @@ from zoray.user_code.functions import import_function, is_model
 from zoray.user_code.judges import JudgeProcess
 from zoray.user_code.rewards import RewardProcess
 from zoray.user_code.tools import ToolProcesses
-
-_T = TypeVar("_T")
-_Result = TypeVar("_Result")
 
 
 def check_inputs(config: RunConfig) -> None:
@@ -78,7 +74,7 @@ def check_inputs(config: RunConfig) -> None:
         apart(_check_head_of_adapter, config)
 
 
-def apart(check: Callable[[_T], _Result], subject: _T) -> _Result:
+def apart[T, Result](check: Callable[[T], Result], subject: T) -> Result:
     """Run a check that imports torch. On a cluster's head it gets a fork, so that the run does not keep it."""
     if sys.platform == "darwin" or "torch" in sys.modules or not os.environ.get("RAY_ADDRESS"):
         return check(subject)

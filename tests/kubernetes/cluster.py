@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from pydoc_data.topics import topics
-from typing import Any, TypeVar
+from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 import yaml
@@ -25,15 +25,13 @@ WORK = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "zoray-t
 IMAGE = "localhost/zoray:test"
 TIMEOUT = 240.0
 
-T = TypeVar("T")
-
 
 def obstacle() -> str:
     """Why this machine cannot run the node; empty if it can."""
     return subprocess.run([HERE / "node.sh", "check"], capture_output=True, text=True).stdout.strip()
 
 
-def wait_for(condition: Callable[[], T], what: str, interval: float = 0.5, timeout: float = TIMEOUT) -> T:
+def wait_for[T](condition: Callable[[], T], what: str, interval: float = 0.5, timeout: float = TIMEOUT) -> T:
     """The first true result of `condition`."""
     deadline = time.monotonic() + timeout
     while not (result := condition()):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from os.path import commonprefix
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis.strategies import SearchStrategy
@@ -13,8 +13,6 @@ from hypothesis.strategies import SearchStrategy
 from zoray.errors import ZorayError
 from zoray.run_file.differences import differences_of
 from zoray.schema import RunConfig
-
-_T = TypeVar("_T")
 
 
 class Unexplained(AssertionError):
@@ -34,11 +32,11 @@ class Verdict:
     refusal: ZorayError | None = None
 
 
-def judge(
+def judge[T](
     config: RunConfig,
-    ours: _T | ZorayError,
-    theirs: _T,
-    stated: Mapping[str, Callable[[_T], _T]] | None = None,
+    ours: T | ZorayError,
+    theirs: T,
+    stated: Mapping[str, Callable[[T], T]] | None = None,
     restated: Iterable[str] = (),
     about: Any = None,
 ) -> Verdict:
@@ -80,9 +78,9 @@ def require_mostly_equal(verdicts: Sequence[Verdict], apart_from: Iterable[str] 
     assert 2 * len(others) < len(verdicts), f"{len(others)} of {len(verdicts)} results are not equal: {causes}"
 
 
-def drawn(strategy: SearchStrategy[_T], count: int, first_seed: int = 0) -> list[_T]:
+def drawn[T](strategy: SearchStrategy[T], count: int, first_seed: int = 0) -> list[T]:
     """Return examples of a strategy, the same in every run. A trainer takes long to start, so it gets all at once."""
-    examples: list[_T] = []
+    examples: list[T] = []
     # Hypothesis begins with the simplest example, and after ten it varies earlier ones. Both would skew the shares.
     options = settings(max_examples=10, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     for number in range(first_seed, first_seed + count):
@@ -91,13 +89,13 @@ def drawn(strategy: SearchStrategy[_T], count: int, first_seed: int = 0) -> list
     return examples[:count]
 
 
-def _sample(strategy: SearchStrategy[_T], options: settings, number: int) -> list[_T]:
+def _sample[T](strategy: SearchStrategy[T], options: settings, number: int) -> list[T]:
     examples = []
 
     @seed(number)
     @options
     @given(strategy)
-    def collect(example: _T) -> None:
+    def collect(example: T) -> None:
         examples.append(example)
 
     collect()

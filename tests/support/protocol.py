@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.protocol.member import Member
 from actors.protocol.messages import (
@@ -28,10 +28,8 @@ from zoray.ledger.evaluation import Evaluation
 from zoray.spsa.methods.probes import ProbeResult
 from zoray.step.records import Kind, PassResult
 
-T = TypeVar("T", bound=Action)
 
-
-def of(kind: type[T], actions: Iterable[Action]) -> list[T]:
+def of[T: Action](kind: type[T], actions: Iterable[Action]) -> list[T]:
     return [action for action in actions if isinstance(action, kind)]
 
 

@@ -9,14 +9,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
-from typing_extensions import TypeVar
 
 from zoray.data import DataConfig, dependencies
 from zoray.data.encoders import encoder_of_form, make_encoder
@@ -74,18 +73,16 @@ _FEWEST_EVAL_BATCHES = 16
 _QUICKLY_COMPARED = 50_000
 """Number of training and held-out examples that are compared in a moment."""
 
-_Section = TypeVar("_Section", bound=TaskSection, default=Any)
-
 
 class Unopened(BaseException):
     """Ends a task's constructor in a worker, at the point where the process that reads the rows takes its jobs."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task[Any]) -> None:
         super().__init__()
         self.task = task
 
 
-class Task(ABC, Generic[_Section]):
+class Task[Section: TaskSection](ABC):
     """Training data and held-out data. `batch` and `eval_batch` are pure functions of their arguments.
 
     A kind of task says how a row becomes an example (`encode`) and how examples become a batch (`collate`).
@@ -118,7 +115,7 @@ class Task(ABC, Generic[_Section]):
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self._task_state = dependencies.attributes_of(self)  # what a subclass has prepared for `encode`
-        self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
+        self.encoder: Encoder[Section] = make_encoder(config, tokenizer)
         self._encoder_state = dependencies.of_encoder(self.encoder)
         self.settings = self.encoder.task
         self._config = config
@@ -416,7 +413,7 @@ class Task(ABC, Generic[_Section]):
         encode = split.encoding(of_form.encoder, of_form.encode)
         return Job(encode, form, of_form._signature)
 
-    def _for_form(self, form: _Section) -> Self:
+    def _for_form(self, form: Section) -> Self:
         """Return a task that encodes the rows of one of `task.forms`."""
         if form is self.settings:
             return self

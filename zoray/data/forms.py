@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from zoray.data.source import read_rows
 from zoray.errors import DataError
 from zoray.schema.tasks.base import TaskSection
 from zoray.system.files import File
 
-_Section = TypeVar("_Section", bound=TaskSection)
 
-
-def files_by_form(task: _Section, files: list[File]) -> list[tuple[_Section, list[File]]]:
+def files_by_form[Section: TaskSection](task: Section, files: list[File]) -> list[tuple[Section, list[File]]]:
     """Return each form that occurs, with its files. A file has the first form whose columns it has.
 
     One that fits none goes with the first that does, so that reading it reports the cause.

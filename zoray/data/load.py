@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from importlib.metadata import version
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
@@ -62,7 +62,7 @@ def open_task(
     *,
     for_training: bool = True,
     preparation: Preparation | None = None,
-) -> Task:
+) -> Task[Any]:
     """Open the task of a configuration. Its data are tokenized unless this machine or the run has the tokens.
 
     To train on it or to evaluate, call `zoray.step.loading.task.load_task`, which adds the objective of rewards or DPO.
@@ -81,13 +81,13 @@ def open_task(
     keys = config.data_keys if is_built_in(section) else config  # a user's task or encoder may read any key
     run = preparation.run.run if preparation and preparation.run else None
     with preparing(None if config.hides_data else preparation), used_by(run):
-        task: Task = class_of(section, section.implementation, _IMPLEMENTATIONS)(keys, tokenizer)
+        task: Task[Any] = class_of(section, section.implementation, _IMPLEMENTATIONS)(keys, tokenizer)
         if rows is not None and isinstance(task.train_split, PrivateSplit):
             task.train_split.known_rows = rows
         return task
 
 
-def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: RunTokens | None) -> Task:
+def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: RunTokens | None) -> Task[Any]:
     """Return a task that has no examples, and serves only for `job_of_form`."""
     assert not config.hides_data
     try:
@@ -141,7 +141,7 @@ def _file_digests(config: RunConfig, names: Iterable[str]) -> dict[str, str]:
     return {name: hashlib.sha256(path.read_bytes()).hexdigest() for name, path in paths.items() if path}
 
 
-def check_tokens(task: Task, model: nn.Module) -> None:
+def check_tokens(task: Task[Any], model: nn.Module) -> None:
     """Raise ModelError if the data have tokens that the model has no embedding for."""
     rows = shape_of(model.get_input_embeddings().weight)[0]  # type: ignore[operator]
     if task.largest_token >= rows:

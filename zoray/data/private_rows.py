@@ -48,7 +48,7 @@ class HiddenSplit(Split):
     cache_folder = f"tokenized-{os.getuid()}"
     cache_mode = 0o700
 
-    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+    def prompting(self, encoder: Encoder[Any], variables: dict[str, Any] | None) -> Prompting | None:
         """Record the run file's variables of the chat template, and not those of the rows."""
         configured = getattr(encoder.task, "chat_template_kwargs", None) or {}
         return None if variables is None else super().prompting(encoder, configured)
@@ -86,13 +86,13 @@ class PrivateSplit(HiddenSplit):
         """Tokenize all rows, because a Poisson sample may have any."""
         return None, None
 
-    def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
+    def rows(self, encoder: Encoder[Any], files: list[File], warn: Warn) -> Iterator[Row]:
         """Yield the rows, and a long `.txt` file as one."""
         rows = super().rows(encoder, files, warn)
         has_prompt = getattr(encoder.task, "prompt", None) is not None  # or else text is packed, and refused
         return whole_rows(rows) if has_prompt else rows
 
-    def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
+    def encoding(self, encoder: Encoder[Any], encode: Encode) -> Encode:
         """Encode each row by itself."""
         return partial(self._encode_each_alone, encoder, encode)
 
@@ -102,7 +102,7 @@ class PrivateSplit(HiddenSplit):
             what = "Label words that only some prompts tell apart by one token cannot be private."
             raise DataError(what, where="task.prompt", advice="End it with a fixed text.").free_of_data()
 
-    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+    def prompting(self, encoder: Encoder[Any], variables: dict[str, Any] | None) -> Prompting | None:
         """Return the same whether or not any row is a chat, which is a fact of the data."""
         if not (hasattr(encoder.task, "chat_template_kwargs") and encoder.has_template):
             return super().prompting(encoder, variables)
@@ -116,7 +116,7 @@ class PrivateSplit(HiddenSplit):
         yield f"privacy: {self.audit.summary}"
         self.audit.check()
 
-    def _encode_each_alone(self, encoder: Encoder, encode: Encode, rows: Iterator[Row]) -> Iterator[Example]:
+    def _encode_each_alone(self, encoder: Encoder[Any], encode: Encode, rows: Iterator[Row]) -> Iterator[Example]:
         for row in rows:
             examples = list(encode(iter([row])))
             if len(examples) > 1:

@@ -61,15 +61,15 @@ class Split:
         held_out = self.held_out and not self._is_of_train
         return find_files(path, held_out=held_out, warn=refusing_doubts(self._config, self._warn))
 
-    def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
+    def rows(self, encoder: Encoder[Any], files: list[File], warn: Warn) -> Iterator[Row]:
         """Yield the rows of files that have the encoder's form."""
         return encoder.read(files, warn, self.held_out)
 
-    def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
+    def encoding(self, encoder: Encoder[Any], encode: Encode) -> Encode:
         """Return the function that encodes a chunk of rows, given that of the task."""
         return encode
 
-    def finish(self, encoder: Encoder, examples: Iterable[Example], warn: Warn) -> Iterable[Example]:
+    def finish(self, encoder: Encoder[Any], examples: Iterable[Example], warn: Warn) -> Iterable[Example]:
         """Warn of useless rows and of the chat template, and make the encoder's last pass over the examples."""
         if not self.held_out:
             examples = _warning_of_template(iter(examples), encoder, warn)
@@ -79,7 +79,7 @@ class Split:
     def check_label_words(self, distinct: int, total: int) -> None:
         """Accept that only `distinct` of the `total` choices of all rows are told apart by a single token."""
 
-    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+    def prompting(self, encoder: Encoder[Any], variables: dict[str, Any] | None) -> Prompting | None:
         """Return what the ledger's header says of the chat template. `variables` are those of `Examples`."""
         if variables is None:
             return None
@@ -90,7 +90,7 @@ class Split:
         return iter(())
 
 
-def _warning_of_template(examples: Iterator[Example], encoder: Encoder, warn: Warn) -> Iterator[Example]:
+def _warning_of_template(examples: Iterator[Example], encoder: Encoder[Any], warn: Warn) -> Iterator[Example]:
     """Yield the examples unchanged, and give the template's warnings at the first that has been through it."""
     has_warned = False
     for example in examples:

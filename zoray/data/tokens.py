@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, pairwise, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray.data.chat.template import Rendered
 from zoray.data.chat.turns import Span
@@ -37,16 +37,12 @@ _END = itemgetter(1)
 _Tokens = tuple[list[int], list[int]]
 """Tokens, and the positions where the loss starts, ends, starts again, and so on."""
 
-_T = TypeVar("_T")
+
+CHUNK = 1024
+"""Rows that are encoded together. Tokenizers are faster with many texts at a time."""
 
 
-def chunks(rows: Iterator[_T]) -> Iterator[list[_T]]:
-    """Yield the rows in lists: tokenizers are faster with many texts at a time."""
-    while chunk := list(islice(rows, 1024)):
-        yield chunk
-
-
-def sized_chunks(items: Iterable[_T], size_of: Callable[[_T], int], size: int, count: int = 0) -> Iterator[list[_T]]:
+def sized_chunks[T](items: Iterable[T], size_of: Callable[[T], int], size: int, count: int = 0) -> Iterator[list[T]]:
     """Yield the items in lists. A list ends once their sizes reach `size`, or once it has `count`, unless that is 0."""
     chunk = []
     total = 0

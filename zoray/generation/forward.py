@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count, takewhile
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -21,8 +21,6 @@ from zoray.model.forward.attention import Attention, as_one_row, joined
 from zoray.model.forward.buckets import padded_keys
 from zoray.model.forward.packed_rows import Branch, Ends, PackedRows, separate_calls
 from zoray.system.transfers import upload_all
-
-_T = TypeVar("_T")
 
 _FEWEST_QUERIES = 2
 """Least bound of a row's queries. With 1, flash attention may split a row's keys, by the number of rows."""
@@ -158,7 +156,7 @@ def _in_lanes(model: Any, inputs: Inputs, attention: Attention) -> torch.Tensor:
     return logits
 
 
-def uploaded(values: _T, device: torch.device) -> _T:
+def uploaded[T](values: T, device: torch.device) -> T:
     """Return nested values with all their arrays and tensors on a device, from one transfer."""
     leaves, structure = tree_flatten(values)
     leaves = [torch.from_numpy(leaf) if isinstance(leaf, np.ndarray) else leaf for leaf in leaves]
@@ -167,4 +165,4 @@ def uploaded(values: _T, device: torch.device) -> _T:
         return values
     for number, tensor in zip(numbers, upload_all([leaves[number] for number in numbers], device), strict=True):
         leaves[number] = tensor
-    return cast(_T, tree_unflatten(leaves, structure))
+    return cast(T, tree_unflatten(leaves, structure))

@@ -41,7 +41,7 @@ class AnsweredRow(NamedTuple):
     reference: Reference
 
 
-def answered_rows(config: RunConfig, task: Task) -> list[AnsweredRow]:
+def answered_rows(config: RunConfig, task: Task[Any]) -> list[AnsweredRow]:
     """Return up to `max_eval_samples` held-out rows that are not trained on, in the order of their files.
 
     The sample depends on the rows alone, so a run on chats and a run on rewards score the same ones.
@@ -64,7 +64,7 @@ def answered_rows(config: RunConfig, task: Task) -> list[AnsweredRow]:
     return [rows[number] for number in sorted([number for number in order if number in rows][:limit])]
 
 
-def _read(config: RunConfig, task: Task) -> Iterator[tuple[Form, Encoder, Row]]:
+def _read(config: RunConfig, task: Task[Any]) -> Iterator[tuple[Form, Encoder[Any], Row]]:
     forms = [form for form in forms_of(config) if form.kind == "completion"]
     split = make_split(config, _ignore, held_out=True)
     for section, files in files_by_form(config.task, split.files(config.task.held_out or [])):
@@ -77,13 +77,13 @@ def _read(config: RunConfig, task: Task) -> Iterator[tuple[Form, Encoder, Row]]:
         yield from ((form, encoder, row) for row in split.rows(encoder, files, _ignore))
 
 
-def _last_example(encoder: Encoder, row: Row) -> tuple[int, ...]:
+def _last_example(encoder: Encoder[Any], row: Row) -> tuple[int, ...]:
     """Return the tokens of a row's example. A chat may have one for each of the assistant's turns."""
     examples = list(encoder.encode(iter([deepcopy(row)])))
     return tuple(map(int, examples[-1].get("tokens", ()))) if examples else ()
 
 
-def _answered(form: Form, encoder: Encoder, row: Row) -> AnsweredRow:
+def _answered(form: Form, encoder: Encoder[Any], row: Row) -> AnsweredRow:
     cells, place = row
     task: Any = form.task
     if isinstance(encoder, GenerationEncoder):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -41,9 +41,6 @@ _CHUNK_ROWS = 1024
 """What is held at a time, and sorted so that batches need little padding."""
 
 _SAMPLE = "a good film with a warm heart"
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Prediction(NamedTuple):
@@ -259,11 +256,11 @@ class Engine:
         return Prediction(text, input_cut=is_cut, completion_cut=generation.ending == "length")
 
 
-def _each(
-    work: Callable[[list[_Item]], Sequence[_Result | ValueError]],
-    items: Sequence[_Item | DataError],
+def _each[Item, Result](
+    work: Callable[[list[Item]], Sequence[Result | ValueError]],
+    items: Sequence[Item | DataError],
     places: Sequence[str],
-) -> list[_Result | DataError]:
+) -> list[Result | DataError]:
     """Return the result of each item, or its error. If the work fails on several, it is done on their halves."""
     good = [item for item in items if not isinstance(item, DataError)]
     try:

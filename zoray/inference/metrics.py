@@ -12,6 +12,7 @@ import logging
 import math
 from collections.abc import Iterable, Sequence
 from itertools import chain
+from typing import Any
 
 from zoray.data.base import Task
 from zoray.data.chat.parser import ReplyParser
@@ -66,7 +67,7 @@ class Metrics:
         ConfigError: The task has no prompts to answer, or a function cannot be imported, or needs a missing column.
     """
 
-    def __init__(self, config: RunConfig, task: Task) -> None:
+    def __init__(self, config: RunConfig, task: Task[Any]) -> None:
         self._config = config
         self._tokenizer = task.tokenizer
         header: Header = {"prompting": task.prompting} if task.prompting else {}  # type: ignore[typeddict-item]
@@ -202,7 +203,7 @@ class Metrics:
         return tuple(sums)
 
 
-def metrics_of(config: RunConfig, task: Task) -> Metrics | None:
+def metrics_of(config: RunConfig, task: Task[Any]) -> Metrics | None:
     """Return the metrics of a run, or None if it names none, or has no held-out rows on this machine."""
     return Metrics(config, task) if config.task.metrics and task.eval_batches else None
 

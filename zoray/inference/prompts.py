@@ -32,7 +32,7 @@ class Prompter:
     """
 
     def __init__(self, config: RunConfig, tokenizer: Any, variables: Mapping[str, Any]) -> None:
-        self.encoder = Encoder(config, tokenizer)
+        self.encoder = Encoder[Any](config, tokenizer)
         self._config = config
         self._tokenizer = tokenizer
         self._variables = dict(variables)

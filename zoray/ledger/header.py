@@ -1,8 +1,6 @@
 """The type of the JSON object that a run's ledger begins with. `zoray.run.identity.ledger_header` fills it in."""
 
-from typing import Any, Literal, NotRequired
-
-from typing_extensions import TypedDict  # pydantic checks only these on Python 3.11
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class RecordedIdentity(TypedDict):

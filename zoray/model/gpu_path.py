@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Hashable
 from itertools import starmap
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -20,8 +20,6 @@ from zoray.shards.base import Resident, WeightStore
 from zoray.shards.turns import is_taking_turns
 from zoray.system.devices import device_failed
 from zoray.system.graphs import Graphs, Travel
-
-_T = TypeVar("_T")
 
 
 class GpuPath:
@@ -58,7 +56,7 @@ class GpuPath:
             logging.getLogger(__name__).warning(text, ", ".join(missing))
         self._use(names, replays and self._memory.keep_addresses())
 
-    def despite_kernels(self, work: Callable[[], _T]) -> _T:
+    def despite_kernels[T](self, work: Callable[[], T]) -> T:
         """Do some work. If a kernel fails, as on a size that the self-check has not met, do it again without that one.
 
         Only a resident replica can: shards wait for each other's blocks, and streamed passes share theirs.

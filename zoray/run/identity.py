@@ -141,7 +141,7 @@ def _config_digest(config: RunConfig) -> str:
 
 
 def ledger_header(
-    config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
+    config: RunConfig, identity: Identity, task: Task[Any], core: bytes = b"", prepared: Mapping[str, Any] | None = None
 ) -> Header:
     """Return a new ledger's header. `core` is the run's core.safetensors, `prepared` is from `Worker.prepare`."""
     header: Header = {
@@ -166,7 +166,7 @@ def ledger_header(
     return cast(Header, {**(prepared or {}), **header})
 
 
-def _few_shot_prompt(config: RunConfig, task: Task) -> str | None:
+def _few_shot_prompt(config: RunConfig, task: Task[Any]) -> str | None:
     """Return the prompt of label words, if it begins with examples from the training data."""
     if config.hides_data or not isinstance(config.task, LabelWordsTask):
         return None

@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 from zoray.ledger.store.base import RUN_ID
 from zoray.ledger.store.lock import Lock
@@ -19,7 +19,7 @@ from zoray.run.folder import RunFolder, Table, storage_error
 from zoray.system import files as stores
 from zoray.system.deleting import Proof, remove_empty, remove_file
 
-Layout: TypeAlias = Mapping[str, "Layout | Literal['file', 'whole']"]
+type Layout = Mapping[str, Layout | Literal["file", "whole"]]
 """The entries of a folder, by regular expressions of their names. A `whole` one is the run's with all that is in it."""
 
 _HEX = "[0-9a-f]{16,}"

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zoray.data.chat.messages import is_chat
 from zoray.data.encoders import is_built_in, make_encoder
@@ -33,7 +33,6 @@ from zoray.system.progress import printing_progress, with_progress
 if TYPE_CHECKING:
     from zoray.data.encoders.base import Encoder
 
-_T = TypeVar("_T")
 
 _CHARACTERS_PER_TOKEN = 4
 """Typical of English text, and used where only the cluster has the tokenizer."""
@@ -119,9 +118,9 @@ def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[flo
         return None  # the run reports it, or checks the count
 
 
-def with_tokenizer(
-    count: Callable[[RunConfig, list[File], float], _T], config: RunConfig, files: list[File], enough: float
-) -> _T:
+def with_tokenizer[T](
+    count: Callable[[RunConfig, list[File], float], T], config: RunConfig, files: list[File], enough: float
+) -> T:
     """Call a function that loads the tokenizer, in a process of its own where that is possible."""
     can_fork = sys.platform != "darwin"  # macOS aborts a fork that looks for a proxy, as a download does
     if not can_fork or config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
@@ -157,7 +156,7 @@ def _sum_tokens(config: RunConfig, files: list[File], enough: float) -> list[flo
     return [count * total / max(1, sampled) for count in sums]
 
 
-def _sample(encoder: Encoder, files: list[File], enough: float, purpose: str) -> tuple[list[Row], int, int]:
+def _sample(encoder: Encoder[Any], files: list[File], enough: float, purpose: str) -> tuple[list[Row], int, int]:
     """Return random rows in their order, their size, and that of all that were read: in characters for documents."""
     task = encoder.task
     draw = random.Random(0).random
@@ -176,7 +175,7 @@ def _sample(encoder: Encoder, files: list[File], enough: float, purpose: str) ->
     return [row for *_, row in sorted(sample, key=lambda entry: entry[1])], sampled, total
 
 
-def _tokens(encoder: Encoder, rows: list[Row]) -> Iterator[Sequence[int]]:
+def _tokens(encoder: Encoder[Any], rows: list[Row]) -> Iterator[Sequence[int]]:
     """Return the tokens of each example of some rows."""
     task = encoder.task
     if not rows:

@@ -269,7 +269,7 @@ def _covering(config: RunConfig, files: list[File], context: float) -> float:
     return length
 
 
-def _rows(encoder: Encoder, files: list[File]) -> Iterator[Row]:
+def _rows(encoder: Encoder[Any], files: list[File]) -> Iterator[Row]:
     """Yield the training and held-out rows alike. `Encoder.read` would import the user's rewards, for its warnings."""
     from zoray.data.source import find_column, read_rows
 
@@ -282,7 +282,7 @@ def _rows(encoder: Encoder, files: list[File]) -> Iterator[Row]:
         yield cells | {wanted: cells[name] for wanted in optional if (name := find_column(cells, wanted))}, place
 
 
-def _tokens(encoder: Encoder, rows: list[Row]) -> list[int] | None:
+def _tokens(encoder: Encoder[Any], rows: list[Row]) -> list[int] | None:
     """Return the number of tokens of each example of some rows, or None if any does not fit."""
     from zoray.data.encoders.reward import PromptTooLong
     from zoray.data.encoders.supervised import tokenize_texts

@@ -14,14 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from greenlet import getcurrent
 
 from zoray.shards.turns import Work
-
-_T = TypeVar("_T")
 
 
 class Stage(IntEnum):
@@ -56,7 +54,7 @@ def wait_for_stage(stage: Stage, needed_bytes: Callable[[], int] = int) -> None:
 
 
 @torch.enable_grad()  # greenlets share this state, so all passes must find the same
-def overlap(functions: Sequence[Callable[[], _T]], rank: int, agree: Callable[[int], int]) -> list[_T]:
+def overlap[T](functions: Sequence[Callable[[], T]], rank: int, agree: Callable[[int], int]) -> list[T]:
     """Run functions that each make one backward pass, and return their results. If one raises an error, all end.
 
     Args:

@@ -7,7 +7,7 @@ import os
 import socket
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import torch
@@ -15,8 +15,6 @@ from torch import distributed, nn
 
 from zoray.shards.base import is_partitioned
 from zoray.shards.sweeps import Sweeps
-
-_T = TypeVar("_T")
 
 _CONNECT_TIMEOUT = timedelta(minutes=10)
 """Wait for the other processes, which may still be importing their libraries."""
@@ -102,7 +100,7 @@ class Shards(Sweeps):
         distributed.all_reduce(total, group=self._group)
         return int(total) % 2**64
 
-    def from_all(self, value: _T) -> list[_T]:
+    def from_all[T](self, value: T) -> list[T]:
         values = [value] * self.size
         distributed.all_gather_object(values, value, group=self._group)
         return values

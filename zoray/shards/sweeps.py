@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TypeVar
 
 from torch import nn
 
@@ -25,7 +24,6 @@ from zoray.shards.turns import take_turns
 ELSEWHERE = "another of the replica's processes failed at it"
 """The error message of a process whose own work succeeded, while that of another process failed."""
 
-_T = TypeVar("_T")
 
 _is_discarded = ContextVar("is_discarded", default=False)
 
@@ -53,13 +51,13 @@ class Sweeps:
         """Return the context in which all forwards must run. With `first`, a store records the order of the blocks."""
         return nullcontext()
 
-    def sweep(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def sweep[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Call functions that run forwards, and return their results. All that fit in memory share one sweep.
 
         All of the replica's processes must call it, each with one or more functions of its own. On shards, all
         functions must run the same number of forwards. `zoray.shards.turns` says how they may change the model.
         """
-        results: list[_T] = []
+        results: list[T] = []
         with self.forwards():
             missing = len(works)  # every process has some at first, so none needs to wait for the others to say so
             while missing:
@@ -72,33 +70,33 @@ class Sweeps:
                 missing = self.total(len(works[len(results) :]))
         return results[: len(works)]
 
-    def sweep_alike(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def sweep_alike[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Run the same functions in all processes, in the same groups. One that fails then leaves none waiting."""
         if not (works and self.takes_turns):
             return [work() for work in works]
-        results: list[_T] = []
+        results: list[T] = []
         with self.forwards():
             room = min(self.from_all(self.room()))
             while len(results) < len(works):
                 results += take_turns(works[len(results) :], room)
         return results
 
-    def overlap(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def overlap[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Call functions that each make one backward pass. In a pipeline, they follow each other (`shards.overlap`)."""
         return [work() for work in works]
 
-    def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def divide[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Divide functions among the replica's processes, run them with `sweep`, and return all results to each.
 
         Every process must pass the same list. Tensors in the results must be on the CPU.
         """
         own = self.sweep(works[self.rank :: self.size] or works[-1:])
-        results: list[_T] = []
+        results: list[T] = []
         while len(results) < len(works):  # one result per process at a time: an all-gather makes several copies
             results += self.from_all(own[min(len(results) // self.size, len(own) - 1)])
         return results[: len(works)]
 
-    def observe(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def observe[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Do what `divide` does, for functions that record modules. The results cover at least the `own_share`."""
         return self.divide(works)
 
@@ -110,7 +108,7 @@ class Sweeps:
         """Return the free memory in bytes, which limits the number of forwards in a sweep."""
         return 0
 
-    def from_all(self, value: _T) -> list[_T]:
+    def from_all[T](self, value: T) -> list[T]:
         """All-gather a value: return that of each process, by rank. Each of the replica's processes must call it."""
         return [value]
 
@@ -118,7 +116,7 @@ class Sweeps:
         """All-reduce an integer: return the sum modulo 2^64. Each of the replica's processes must call it."""
         return part % 2**64
 
-    def together(self, work: Callable[[], _T]) -> _T:
+    def together[T](self, work: Callable[[], T]) -> T:
         """Call `work` in each of the replica's processes, and return its result. If it raises in one, all raise.
 
         So no process waits forever in a later collective for one that has failed.
@@ -141,7 +139,7 @@ class Sweeps:
         """Return the rank of the only process that runs a module, or None if all do."""
         return None
 
-    def with_others(self, seen: list[_T]) -> list[_T]:
+    def with_others[T](self, seen: list[T]) -> list[T]:
         """Complete what this process has seen of a forward's modules by what the owners of the others have seen."""
         return seen
 
@@ -149,11 +147,11 @@ class Sweeps:
         """Return a context for forwards whose outputs are used only through `from_head`. It spares sending them."""
         return nullcontext()
 
-    def from_head(self, value: _T) -> _T:
+    def from_head[T](self, value: T) -> T:
         """Return a value as the process that computes the model's head has it. Tensors must be on the CPU."""
         return value
 
-    def once(self, work: Callable[[], _T]) -> _T:
+    def once[T](self, work: Callable[[], T]) -> T:
         """Call a function only once for all processes that run jointly, as a reward must be, and return its result."""
         return work()
 

@@ -15,15 +15,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from greenlet import getcurrent, greenlet
 from torch.utils._pytree import tree_leaves
 
 from zoray.system import capture
-
-_T = TypeVar("_T")
 
 _COPIES_WHILE_PAUSED = 4
 _COPIES_WHILE_RUNNING = 64
@@ -69,7 +67,7 @@ class Work(greenlet):  # type: ignore[misc]
 
 
 @torch.no_grad()
-def take_turns(functions: Sequence[Callable[[], _T]], room: int) -> list[_T]:
+def take_turns[T](functions: Sequence[Callable[[], T]], room: int) -> list[T]:
     """Run functions interleaved, block by block, and return their results.
 
     It runs only as many of the first functions as fit into `room` bytes, but at least one. They run without gradients,

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +33,7 @@ _BATCHES_PER_SWEEP = 16
 class Batches:
     """The batches that the run's plan asks for."""
 
-    def __init__(self, config: RunConfig, task: Task, device: str = "cpu") -> None:
+    def __init__(self, config: RunConfig, task: Task[Any], device: str = "cpu") -> None:
         self._config = config
         self.task = task
         self.device = device
@@ -110,7 +111,7 @@ class StoredFeatures(Batches):
     def __init__(
         self,
         config: RunConfig,
-        task: Task,
+        task: Task[Any],
         device: str,
         examples: Batch,
         read_all: Callable[[Sequence[Batch]], list[Batch]],
@@ -140,7 +141,7 @@ class StoredFeatures(Batches):
 class _Features(Batches):
     """Batches of features, which `read` computes with the frozen model, once for each example."""
 
-    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+    def __init__(self, config: RunConfig, task: Task[Any], device: str, read: Callable[[Batch], Batch]) -> None:
         super().__init__(config, task, device)
         self._read = read
         self._training: dict[int, Batch] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Indices = npt.NDArray[np.int64]
 
 
-def pass_batches(plan: Plan, task: Task, seed: int, step: int, part: int) -> list[Batch]:
+def pass_batches(plan: Plan, task: Task[Any], seed: int, step: int, part: int) -> list[Batch]:
     """Return the batches of a pass. A batch that is used several times is the same object.
 
     A step that spans two epochs can have an example twice. If that is a prompt, each occurrence gets its own seeds for
@@ -41,7 +41,7 @@ def pass_batches(plan: Plan, task: Task, seed: int, step: int, part: int) -> lis
     return [batches[own] for own in places]
 
 
-def first_batch(plan: Plan, task: Task, seed: int) -> Batch:
+def first_batch(plan: Plan, task: Task[Any], seed: int) -> Batch:
     """Return the batch of a replica's self-check.
 
     For backprop it is one short example, to save memory: unlike a pass, the self-check holds all logits at once.
@@ -65,7 +65,7 @@ def count_repeats(examples: Indices) -> Indices:
     return repeats
 
 
-def _batch(task: Task, step: int, pairs: Indices) -> Batch:
+def _batch(task: Task[Any], step: int, pairs: Indices) -> Batch:
     """Return the batch of (example, repeat) pairs. A repeated prompt gets new seeds for sampling (`draws`)."""
     batch = task.batch(pairs[:, 0], step)
     if "draws" not in batch:

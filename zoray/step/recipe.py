@@ -12,9 +12,7 @@ from __future__ import annotations
 import math
 import os
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Generic, Self
-
-from typing_extensions import TypeVar
+from typing import Any, Self
 
 from zoray.errors import ConfigError
 from zoray.ledger.header import Prepared
@@ -46,20 +44,17 @@ LOSS_CLASSES: dict[str, type[Loss[Any]]] = {"likelihood": Likelihood, "policy_gr
 """The classes of the entries of `OPTIMIZERS` and `LOSSES` in `zoray.schema.backprop`."""
 
 # The stages are checked against each other where a recipe is made. Whoever only runs one may leave these out.
-_Samples = TypeVar("_Samples", default=Any)
-_Measured = TypeVar("_Measured", default=Any)
-_Combined = TypeVar("_Combined", default=Any)
 
 
 @dataclass(frozen=True)
-class Recipe(Generic[_Samples, _Measured, _Combined]):
+class Recipe[Samples, Measured, Combined]:
     """The stages of a step, in their order, and a few words on it for the user. `zoray.step.step` runs them."""
 
     plan: Plan
-    source: Source[_Samples]
-    estimator: Estimator[_Samples, _Measured]
-    codec: Codec[_Measured, _Combined]
-    optimizer: Optimizer[_Combined]
+    source: Source[Samples]
+    estimator: Estimator[Samples, Measured]
+    codec: Codec[Measured, Combined]
+    optimizer: Optimizer[Combined]
     description: str = ""
 
     def for_ledger(self, header: Prepared) -> Self:
@@ -67,7 +62,7 @@ class Recipe(Generic[_Samples, _Measured, _Combined]):
         return replace(self, estimator=self.estimator.for_ledger(header), codec=self.codec.for_ledger(header))
 
 
-def make_recipe(config: RunConfig) -> Recipe:
+def make_recipe(config: RunConfig) -> Recipe[Any, Any, Any]:
     """Return the stages of a run's steps.
 
     Raises:
@@ -86,7 +81,7 @@ def make_loss(config: RunConfig) -> Loss[Any]:
     return kind.from_config(config)
 
 
-def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: int) -> Recipe:
+def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: int) -> Recipe[Any, Any, Any]:
     """Return the stages for a program that has no run file, and brings one batch for each pass."""
     if optimizer is None:
         return Recipe(DirectionPlan(passes), Examples(), Spsa(), ScalarCodec(passes), MethodOptimizer(Mezo()))
@@ -96,7 +91,7 @@ def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: 
     return Recipe(ExamplePlan(passes, 1), loss.source(), estimator, codec, optimizer)
 
 
-def _backprop_recipe(config: RunConfig) -> Recipe:
+def _backprop_recipe(config: RunConfig) -> Recipe[Any, Any, Any]:
     """Return the stages of the run's loss and optimizer, or their hybrid or private form."""
     loss = make_loss(config)
     kind = find_part(OPTIMIZER_CLASSES, config.optimizer, "optimizer", GradientOptimizer, config.task)
@@ -127,7 +122,7 @@ def _backprop_recipe(config: RunConfig) -> Recipe:
     return Recipe(plan, source, estimator, codec, optimizer, text)
 
 
-def _spsa_recipe(config: RunConfig) -> Recipe:
+def _spsa_recipe(config: RunConfig) -> Recipe[Any, Any, Any]:
     """Return the stages of the run's method, or their private form."""
     plan = config.plan
     variant = config.method_rule.estimator

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import compress
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from zoray.ledger.commits import HASH_SIZE, Pace, float32
 from zoray.spsa.methods.base import State, mean, mean_square
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from zoray.model.forward.batch import Batch
 
-Values = TypeVar("Values")
 
 NO_SLOPE = -128
 """The int8 value that marks a slope as not finite. Finite slopes use -127 to 127."""
@@ -237,7 +236,7 @@ AWAITED = PassResult((), 0.0, math.nan)
 
 
 @dataclass(frozen=True, slots=True)
-class StepGradient(Generic[Values]):
+class StepGradient[Values]:
     """The backward passes of a step, combined by their codec.
 
     Attributes:

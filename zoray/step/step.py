@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import islice, product
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zoray.errors import ConfigError, ZorayError
 from zoray.ledger.commits import Commit
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from zoray.model.forward.batch import Batch
     from zoray.model.replica import Replica
 
-_T = TypeVar("_T")
 
 _REHEARSED_PASSES = 256
 """Number of coming passes whose buckets a replica captures before its first."""
@@ -51,7 +50,7 @@ _REHEARSAL_SECONDS = 60
 class Worker:
     """Runs passes on one replica: stages 1 to 3, and the encoding of stage 4."""
 
-    recipe: Recipe
+    recipe: Recipe[Any, Any, Any]
     replica: Replica
     data: Data
     _following: dict[int, tuple[int, int]] = field(default_factory=dict, init=False)
@@ -153,7 +152,7 @@ class Worker:
         }
         return tuple(kind for kind in allowed if allowed[kind] and self.replica.memory.takes_turns)
 
-    def sweep(self, kind: Kind, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def sweep[T](self, kind: Kind, works: Sequence[Callable[[], T]]) -> list[T]:
         """Call functions that each run an item of a kind that is `swept`, and return their results."""
         memory = self.replica.memory
         is_backward = kind is Kind.PASS and not self.recipe.estimator.sweeps_passes
@@ -200,7 +199,7 @@ class Worker:
 class Committer:
     """Turns the messages of a step into its commit. Its recipe must come from `Recipe.for_ledger`."""
 
-    recipe: Recipe
+    recipe: Recipe[Any, Any, Any]
 
     def at(self, extent: Extent) -> Committer:
         return Committer(replace(self.recipe, plan=self.recipe.plan.at(extent)))

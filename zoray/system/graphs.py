@@ -16,7 +16,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 import torch
@@ -25,8 +25,6 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from zoray.errors import reason
 from zoray.system.capture import Call, Graph, Pool, as_bytes
 from zoray.system.devices import out_of_memory
-
-_T = TypeVar("_T")
 
 _MOST_BUCKETS = 512
 """Number of buckets that are remembered. Work in further ones runs eagerly."""
@@ -95,7 +93,7 @@ class Graphs:
         """Return the number of buckets that have a trusted graph."""
         return len(self._graphs)
 
-    def run(self, name: Hashable | None, function: Callable[..., _T], *arguments: Any) -> _T:
+    def run[T](self, name: Hashable | None, function: Callable[..., T], *arguments: Any) -> T:
         """Return `function(*arguments)`. It must not wait for the GPU, upload, or change its arguments.
 
         The result has the same forms as the arguments. All but its tensors must follow from the bucket.
@@ -113,7 +111,7 @@ class Graphs:
         forms = tuple((leaf.shape, leaf.dtype) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves)
         bucket = name, structure, forms, self._state(), self._pauses(), torch.are_deterministic_algorithms_enabled()
 
-        def call(inputs: Sequence[torch.Tensor]) -> _T:
+        def call(inputs: Sequence[torch.Tensor]) -> T:
             given = iter(inputs)
             filled = [next(given) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
             return function(*tree_unflatten(filled, structure))
@@ -126,7 +124,7 @@ class Graphs:
         if graph is None:
             return function(*arguments)
         self.replays += 1
-        return cast(_T, graph.replay(tensors))
+        return cast(T, graph.replay(tensors))
 
     @contextmanager
     def rehearsing(self) -> Iterator[None]:
@@ -210,7 +208,7 @@ class Graphs:
         return next(filter(None, self._travel.from_all(fault)), None) if self._travel else fault
 
 
-def before_graphs(work: Callable[[], _T]) -> _T:
+def before_graphs[T](work: Callable[[], T]) -> T:
     """Do some work. If it runs out of memory while graphs hold some, free them, and do it again."""
     try:
         return work()

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 from zoray.system import pulse
 
@@ -21,8 +20,6 @@ LINE_SECONDS = 30.0
 
 _PROGRESS_SECONDS = 2.0
 _LONGEST_LINE = 300
-
-_T = TypeVar("_T")
 
 
 class Ticker:
@@ -120,9 +117,9 @@ def count_line(doing: str, counted: str, share: float | None) -> str:
     return f"{doing}: {counted} so far" if share is None else f"{share_line(doing, share)}, {counted} so far"
 
 
-def with_progress(
-    items: Iterable[_T], doing: str, unit: str = "rows", share: Callable[[int], float | None] = lambda _: None
-) -> Iterator[_T]:
+def with_progress[T](
+    items: Iterable[T], doing: str, unit: str = "rows", share: Callable[[int], float | None] = lambda _: None
+) -> Iterator[T]:
     """Yield the items, and say now and then how many have passed.
 
     Args:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -55,10 +54,6 @@ class CallParser:
     ) -> None:
         self._tokenizer: Any = renderer.source.tokenizer
         self._schemas = list(schemas)
-        parse = getattr(self._tokenizer, "parse_response", None)
-        if parse is None or "tools" not in inspect.signature(parse).parameters:
-            what = "This version of transformers cannot parse tool calls."
-            raise ConfigError(what, where="task.tools", advice="Install transformers 5.15 or later.")
         names = any_of(schema["function"]["name"] for schema in schemas).pattern
         named = rf"""["'](?:name|function)["']\s*:\s*["']{names}["']"""
         arguments = r"""["'](?:arguments|parameters)["']\s*:"""

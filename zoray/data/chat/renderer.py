@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
 from itertools import product
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateSyntaxError
 
@@ -29,8 +29,6 @@ _DATE = datetime(2024, 7, 26)
 """The date for templates that print one, so that all replicas have the same prompts. Llama 3 has this date."""
 
 _THOUGHT = f"<think>{MARKER}</think>b"
-
-_T = TypeVar("_T")
 
 
 @lru_cache(maxsize=16)
@@ -150,7 +148,7 @@ class Renderer:
         except DataError:
             return ""
 
-    def in_any_style(self, messages: Sequence[Message], use: Callable[[Renderer], _T]) -> _T:
+    def in_any_style[T](self, messages: Sequence[Message], use: Callable[[Renderer], T]) -> T:
         """Return the first result without an error. Templates differ in how they take the messages of tool calls."""
         if not any("tool_calls" in message for message in messages):
             return use(self)

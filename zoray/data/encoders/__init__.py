@@ -38,14 +38,14 @@ _ENCODERS: dict[type, type] = {
 """The encoder of each section that names no `encoder`."""
 
 
-def make_encoder(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
+def make_encoder(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder[Any]:
     """Return the encoder of a run's task. That of a classification with a head only reads rows."""
     if is_built_in(config.task):  # a user's task may make its tokens without the tokenizer
         require_vocabulary(config.model_keys.model, tokenizer)
     check_mask(config.model_keys)
     if is_masked(config.model_keys):
         return MaskedEncoder(config, tokenizer)
-    encoder: Encoder = class_of(config.task, config.task.encoder, _ENCODERS)(config, tokenizer)
+    encoder: Encoder[Any] = class_of(config.task, config.task.encoder, _ENCODERS)(config, tokenizer)
     return encoder
 
 
@@ -61,7 +61,7 @@ def is_built_in(section: TaskSection) -> bool:
     return section.implementation is None and section.encoder is None
 
 
-def encoder_of_form(config: DataConfig, form: TaskSection, tokenizer: PreTrainedTokenizerBase) -> Encoder:
+def encoder_of_form(config: DataConfig, form: TaskSection, tokenizer: PreTrainedTokenizerBase) -> Encoder[Any]:
     """Return the encoder of one of `task.forms`."""
     changed = config.model_copy(update={"task": form}) if isinstance(config, RunConfig) else replace(config, task=form)
     return make_encoder(changed, tokenizer)

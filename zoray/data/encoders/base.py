@@ -6,9 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from zoray.data import DataConfig, tokens
 from zoray.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
@@ -37,8 +35,6 @@ if TYPE_CHECKING:
 Pair = tuple[str, str, str]
 """A prompt, its answer, and the place of their row."""
 
-_Section = TypeVar("_Section", bound=TaskSection, default=Any)
-
 
 class Verbatim(NamedTuple):
     """A `Pair` whose answer follows its prompt directly, without a space between them."""
@@ -48,7 +44,7 @@ class Verbatim(NamedTuple):
     place: str
 
 
-class Encoder(Generic[_Section]):
+class Encoder[Section: TaskSection]:
     """Base class of encoders, which turn the rows of a data set into tokenized examples.
 
     A subclass implements `encode`, and a `TaskSection` names it as its `encoder`. A run computes
@@ -79,7 +75,7 @@ class Encoder(Generic[_Section]):
     keeps_all_columns = False  # set for the rows that `task.metrics` scores, whose functions may take any column
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
-        self.task = cast(_Section, config.task)
+        self.task = cast(Section, config.task)
         self.tokenizer = tokenizer
         self.model = config.model
         self.seq2seq = is_seq2seq(config.model_keys)

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from itertools import batched
 from os.path import commonprefix
 from string import ascii_lowercase
 from typing import TYPE_CHECKING, Any, cast
@@ -21,7 +22,7 @@ from zoray.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, not
 from zoray.data.labels import find_label, integer, label_key, number_of_label
 from zoray.data.prompting import VARIABLES, template_text
 from zoray.data.source import Cells, Row, find_files
-from zoray.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
+from zoray.data.tokens import CHUNK, Example, clipped, common_tokens, cut_to, join, token_ids
 from zoray.errors import DataError
 from zoray.model.weights.masked import is_masked
 from zoray.schema.prompt import MASK, evaluate
@@ -78,7 +79,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         return noting(formatted.checking_first(rows, self._markup, warn), self._notes, warn)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        for chunk in chunks(rows):
+        for chunk in batched(rows, CHUNK):
             rights = [self._right(*row) for row in chunk]
             for (items, whole, choices), right, (_, place) in zip(self._choices(chunk), rights, chunk, strict=True):
                 example = self._concatenate(choices, right)
@@ -373,7 +374,7 @@ def prompt_with_examples(config: DataConfig, tokenizer: PreTrainedTokenizerBase)
     return f"{prefix}{task.prompt}"
 
 
-def around_mask(reader: Encoder, prompt: str, cells: Cells, place: str) -> tuple[str, str]:
+def around_mask(reader: Encoder[Any], prompt: str, cells: Cells, place: str) -> tuple[str, str]:
     """Return a row's text before the prompt's own mask, and after it. Its cells may spell out other masks."""
     before = reader.text(MASK.split(prompt)[0], cells, place)
     whole = reader.text(prompt, cells, place)  # its end may use a variable that its beginning sets
@@ -384,7 +385,7 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
     """Return for each label its training rows as prompt and label word, the shortest first."""
     task = config.task
     assert isinstance(task, LabelWordsTask)
-    reader = Encoder(config, tokenizer)
+    reader = Encoder[Any](config, tokenizer)
     rows = reader.read(find_files(task.train), warn=lambda warning: None)
     pools: dict[str, list[str]] = {label: [] for label in task.label_words}
     masked = is_masked(config.model_keys)

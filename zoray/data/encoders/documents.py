@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -71,7 +71,7 @@ class Documents:
                 yield {column: rest, _CONTEXT: context}, place
                 context = rest = ""
 
-    def tokenize(self, rows: list[Row]) -> Iterator[list[int]]:
+    def tokenize(self, rows: Sequence[Row]) -> Iterator[list[int]]:
         """Yield the tokens of documents or their pieces. Each document ends with one EOS token."""
         eos = self._tokenizer.eos_token_id
         bos = self._tokenizer.bos_token_id  # a tokenizer takes microseconds to look these up

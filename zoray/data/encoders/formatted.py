@@ -48,7 +48,7 @@ def has_turns(text: str) -> bool:
     return any(header.search(text, 0, _CHARACTERS) for header in (_TEMPLATE_HEADER, _WORDED_HEADER))
 
 
-def of_document(encoder: Encoder, text: str) -> Iterator[str]:
+def of_document(encoder: Encoder[Any], text: str) -> Iterator[str]:
     """Yield the faults of a text that is packed."""
     start = text[:_CHARACTERS]
     if has_turns(start) or encoder.is_formatted(start):
@@ -59,7 +59,7 @@ def of_document(encoder: Encoder, text: str) -> Iterator[str]:
     yield from of_ending(encoder, text)
 
 
-def of_completion(encoder: Encoder, completion: Any) -> Iterator[str]:
+def of_completion(encoder: Encoder[Any], completion: Any) -> Iterator[str]:
     """Yield the faults of a text or of messages that are trained."""
     if isinstance(completion, str) and (header := _TEMPLATE_HEADER.search(completion, 0, _CHARACTERS)):
         what = f"the completion is formatted with {header[0]}. All of it is trained, also any turn of the user."
@@ -67,7 +67,7 @@ def of_completion(encoder: Encoder, completion: Any) -> Iterator[str]:
     yield from of_ending(encoder, completion)
 
 
-def of_ending(encoder: Encoder, answer: Any) -> Iterator[str]:
+def of_ending(encoder: Encoder[Any], answer: Any) -> Iterator[str]:
     """Yield the fault of a text, or of messages, that end with the stop token of another model."""
     if isinstance(answer, list) and answer and isinstance(answer[-1], dict):
         answer = answer[-1].get("content") or answer[-1].get("value")
@@ -77,7 +77,7 @@ def of_ending(encoder: Encoder, answer: Any) -> Iterator[str]:
         yield f"{what} Remove it from the rows: the run ends each text by itself."
 
 
-def of_prompt(encoder: Encoder, prompt: Any) -> Iterator[str]:
+def of_prompt(encoder: Encoder[Any], prompt: Any) -> Iterator[str]:
     """Yield the faults of a prompt that is a text."""
     if not isinstance(prompt, str):
         return

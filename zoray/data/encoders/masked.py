@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import batched, takewhile
 from typing import TYPE_CHECKING
 
 from zoray.data import DataConfig
@@ -14,7 +14,7 @@ from zoray.data.encoders.choices import around_mask, prompt_with_examples
 from zoray.data.encoders.refusals import setting
 from zoray.data.labels import number_of_label
 from zoray.data.source import Row
-from zoray.data.tokens import Example, chunks, clipped, clipped_prompt, require_unicode, token_ids
+from zoray.data.tokens import CHUNK, Example, clipped, clipped_prompt, require_unicode, token_ids
 from zoray.errors import ConfigError, ModelError
 from zoray.schema.prompt import ENVIRONMENT, MASK
 from zoray.schema.tasks.supervised import LabelWordsTask
@@ -84,7 +84,7 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
         return super().read(files, warn, held_out)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        for chunk in chunks(rows):
+        for chunk in batched(rows, CHUNK):
             for prompt, (cells, place) in zip(self.prompts(chunk), chunk, strict=True):
                 right = number_of_label(self.task, cells, place)
                 correct = [int(number == right) for number in range(len(self.words))]

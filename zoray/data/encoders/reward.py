@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
+from itertools import batched
 from typing import Any, NamedTuple
 
 from zoray.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
@@ -17,7 +18,7 @@ from zoray.data.encoders.formatted import checking_first, of_prompt
 from zoray.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, noting
 from zoray.data.prompting import VARIABLES, own_template, template_text
 from zoray.data.source import Cells, Row
-from zoray.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
+from zoray.data.tokens import CHUNK, Example, clipped, prompt_ids, require_unicode, token_ids
 from zoray.errors import DataError
 from zoray.schema.section import listed
 from zoray.schema.tasks.reward import RewardTask
@@ -79,7 +80,7 @@ class RewardEncoder(Encoder[RewardTask]):
         """Yield the prompts as tokens, and what the reward function is given."""
         length = self.task.max_length
         room = length - self.task.max_new_tokens
-        for chunk in chunks(rows):
+        for chunk in batched(rows, CHUNK):
             prompts = [self._prompt(*row) for row in chunk]
             rendered = [clipped(prompt.text, length) for prompt in prompts if prompt.is_rendered]
             plain = [clipped(prompt.text, length) for prompt in prompts if not prompt.is_rendered]

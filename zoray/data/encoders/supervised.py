@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
-from itertools import compress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import batched, compress
 from operator import not_
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +30,7 @@ from zoray.data.encoders.useless_rows import (
 from zoray.data.oddities import accepts
 from zoray.data.prompting import template_text
 from zoray.data.source import Cells, Row
-from zoray.data.tokens import Example, chunks, clipped, without_frame
+from zoray.data.tokens import CHUNK, Example, clipped, without_frame
 from zoray.errors import DataError
 from zoray.schema.prompt import evaluate
 from zoray.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask
@@ -77,7 +77,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Encode completions, chats or documents. Documents have no `start` until `finish` packs them."""
-        for chunk in chunks(rows):
+        for chunk in batched(rows, CHUNK):
             first_cells, first_place = chunk[0]
             if self.task.prompt is None and self._documents.is_document(first_cells[self.task.text_column]):
                 if self.seq2seq:
@@ -103,7 +103,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
             return {"tokens": tokens, "cut": [1]}  # the default length covers it, unless the model's context does not
         return {"tokens": tokens, "start": [0], "cut": [0]}
 
-    def _without_empty(self, rows: list[Row]) -> tuple[list[Row], list[str]]:
+    def _without_empty(self, rows: Sequence[Row]) -> tuple[list[Row], list[str]]:
         """Return the rows that are trained, and the places of those whose completion says nothing."""
         has_prompt = self.task.prompt is not None
         column = self.task.text_column
@@ -191,7 +191,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
         """Yield the prompts with their first answers, and all answers for the comparison."""
         task = self.task
         stop = "" if self.seq2seq else task.stop
-        for chunk in chunks(rows):
+        for chunk in batched(rows, CHUNK):
             references = [self.references(cells, place) for cells, place in chunk]
             pairs = [
                 (self.text(task.prompt, cells, place), answers[0] + stop, place)
@@ -227,7 +227,7 @@ def encode_texts(
     task: ClassificationTask, tokenizer: PreTrainedTokenizerBase, classes: Classes, rows: Iterator[Row]
 ) -> Iterator[Example]:
     """Yield the `tokens` of each row, their `types` for a pair of texts, its `label`, and whether it was `cut`."""
-    for chunk in chunks(rows):
+    for chunk in batched(rows, CHUNK):
         texts = [cells[task.text_column] for cells, _ in chunk]
         pairs = [cells[task.text_pair_column] for cells, _ in chunk] if task.text_pair_column else None
         encoded = tokenize_texts(tokenizer, texts, pairs, task.max_length)

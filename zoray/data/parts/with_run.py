@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from zoray.errors import reason
 from zoray.ledger.store import open_store
@@ -46,8 +45,6 @@ _HEARTBEATS = 25
 
 _POLL_SECONDS = 1.0
 _NOTE_BYTES = 1024
-
-_T = TypeVar("_T")
 
 
 class RunTokens:
@@ -133,7 +130,7 @@ class RunTokens:
         self.remove("turns")
 
     @contextmanager
-    def turn(self, key: str, find: Callable[[], _T | None]) -> Iterator[_T | None]:
+    def turn[T](self, key: str, find: Callable[[], T | None]) -> Iterator[T | None]:
         """Yield what `find` finds, once another machine has made it; or None, if the block is to make it."""
         found = self._wait(key, find)
         if found is not None:
@@ -173,7 +170,7 @@ class RunTokens:
             ended.set()
             heart.join()
 
-    def _wait(self, key: str, find: Callable[[], _T | None]) -> _T | None:
+    def _wait[T](self, key: str, find: Callable[[], T | None]) -> T | None:
         seen: bytes | None = None
         since = time.monotonic()
         while True:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from zoray.errors import DataError
-
-_T = TypeVar("_T")
 
 KEEPS_BAD_ROWS = ContextVar("keeps_bad_rows", default=False)
 """Whether the rows are read to be written again, so that no row and no cell may be lost."""
@@ -35,7 +33,7 @@ def bad_row(error: DataError, cells: Any = ()) -> BadRow:
     return BadRow(error, cells)
 
 
-def keeping_bad_rows(rows: Iterator[_T]) -> Iterator[_T]:
+def keeping_bad_rows[T](rows: Iterator[T]) -> Iterator[T]:
     """Yield the items of a generator that reads rows, among which there may then be a `BadRow`."""
     context = copy_context()
     context.run(KEEPS_BAD_ROWS.set, True)

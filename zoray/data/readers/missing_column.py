@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from zoray.data.readers.columns import Cells, short
 from zoray.errors import DataError
 from zoray.schema.prompt import columns
 from zoray.schema.section import listed
 from zoray.schema.tasks.base import CellKind, TaskSection
-
-_Row = TypeVar("_Row")
 
 _OTHER_FORMS = "Rows of another form need a file of their own in task.train."
 _FLAGS = ("0", "1", "0.0", "1.0", "true", "false")
@@ -52,7 +49,7 @@ def flag_columns(rows: Sequence[Cells]) -> list[str]:
     return [name for name in rows[0] if all(str(row.get(name)).lower() in _FLAGS for row in rows)] if rows else []
 
 
-def naming_keys(rows: Iterator[_Row], task: TaskSection) -> Iterator[_Row]:
+def naming_keys[Row](rows: Iterator[Row], task: TaskSection) -> Iterator[Row]:
     """Yield the rows. If a file lacks a column, say which key reads it: a default or a template may have set that."""
     try:
         yield from rows

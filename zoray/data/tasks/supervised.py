@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -175,7 +175,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         }
 
 
-def alike(task: Task) -> list[str]:
+def alike(task: Task[Any]) -> list[str]:
     """Return the label words that start with the same token after a prompt, or all words if it is not known which."""
     words = list(task.settings.label_words.values())
     prompt_end = task.settings.prompt[-1:]

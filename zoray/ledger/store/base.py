@@ -1,7 +1,5 @@
 """The interface of the place where one run is kept. Its callers never ask whether that is a folder or a bucket."""
 
-# ruff: noqa: B027 - the empty methods are what a folder does
-
 from __future__ import annotations
 
 import errno
@@ -12,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from zoray.errors import LedgerError, RunError
 from zoray.ledger.disk import FULL_DISK
@@ -22,8 +20,6 @@ from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import GUESTS, ORDERS, Mailboxes
 from zoray.system.deleting import Proof
 from zoray.system.files import nearest_existing
-
-R = TypeVar("R")
 
 LOG = "log.txt"
 STATE = "state.json"
@@ -261,7 +257,7 @@ class RunStore(ABC):
         """Write what is held back, and release the lock if this process has acquired it."""
         lock.release()
 
-    async def off_loop(self, function: Callable[..., R], *arguments: Any) -> R:
+    async def off_loop[R](self, function: Callable[..., R], *arguments: Any) -> R:
         """Call a function that uses the store, without making the event loop wait for a network."""
         return function(*arguments)
 

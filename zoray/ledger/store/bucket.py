@@ -18,7 +18,7 @@ from typing import Any
 from zoray.errors import LedgerError, ZorayError
 from zoray.ledger.framing import encode_header
 from zoray.ledger.log import Ledger
-from zoray.ledger.store.base import CONFIG, LOG, MARK, NoReply, R, Request, RunStore, is_ledger, new_id
+from zoray.ledger.store.base import CONFIG, LOG, MARK, NoReply, Request, RunStore, is_ledger, new_id
 from zoray.ledger.store.bucket_lock import BucketLock, hold, living_owner
 from zoray.ledger.store.ledger import HEADER, BucketLedger
 from zoray.ledger.store.lock import Lock, Owner, Term
@@ -226,7 +226,7 @@ class BucketStore(RunStore):
         lock.release()
         self.manifests.let_go()
 
-    async def off_loop(self, function: Callable[..., R], *arguments: Any) -> R:
+    async def off_loop[R](self, function: Callable[..., R], *arguments: Any) -> R:
         return await asyncio.get_running_loop().run_in_executor(_threads, function, *arguments)
 
     def trouble(self) -> str | None:

@@ -10,15 +10,12 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from zoray.errors import reason
-from zoray.ledger.store.base import R, StorageError
+from zoray.ledger.store.base import StorageError
 from zoray.system.deleting import Proof
 from zoray.system.file_clients import Client, connect
 from zoray.system.files import STORE_ADVICE, bucket_fault, shown
-
-T = TypeVar("T")
 
 COMMAND_TIMEOUT = 8.0
 """Seconds for which a command retries a request, from its first failure on."""
@@ -144,7 +141,7 @@ class Objects:
         except Exception as error:
             raise self._failure(error) from error
 
-    def _repeated(self, request: Callable[[], R]) -> R:
+    def _repeated[R](self, request: Callable[[], R]) -> R:
         import tenacity  # late: most runs are in folders
 
         began = math.inf
@@ -195,7 +192,7 @@ def _is_probe(content: bytes) -> bool:
     return content in (letter * _RACED_BYTES for letter in _RACERS)
 
 
-def in_parallel(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
+def in_parallel[T, R](function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
     """Return the results of a function that waits for the store, in the order of its arguments."""
     with ThreadPoolExecutor(_PARALLEL) as threads:
         return list(threads.map(function, arguments))

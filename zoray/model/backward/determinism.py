@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from zoray.shards.turns import own_state
 
-_T = TypeVar("_T")
 _REFUSAL = " does not have a deterministic implementation"
 
 
@@ -24,7 +23,7 @@ class Determinism:
 
     _refused = False
 
-    def run(self, device: torch.device, work: Callable[[], _T]) -> _T:
+    def run[T](self, device: torch.device, work: Callable[[], T]) -> T:
         """Call `work`, a forward and a backward pass. If it has no deterministic form, warn, and call it without."""
         if device.type == "cpu" or self._refused:
             return work()

@@ -127,7 +127,7 @@ class PerExample:
             raise ValueError("a trained layer does not get the rows of the batch apart")
         spans = [self._spans.get(layer._parameters[name]) for name in ("weight", "bias")]
         targets = [None if span is None else gradients[:, span] for span in spans]
-        output: torch.Tensor = _Linear.apply(x, anchor, layer.weight, layer.bias, targets)  # type: ignore[no-untyped-call]
+        output: torch.Tensor = _Linear.apply(x, anchor, layer.weight, layer.bias, targets)
         return output
 
 

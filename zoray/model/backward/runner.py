@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -49,9 +49,6 @@ from zoray.system.devices import device_failed, keep_freed_memory
 from zoray.system.graphs import Graphs
 
 _USE_SPSA = "choose another model. Or use `estimator: spsa` with `trainable: calibrated`, which needs no backward pass"
-
-_Samples = TypeVar("_Samples")
-_T = TypeVar("_T")
 
 
 class _Part(NamedTuple):
@@ -165,15 +162,15 @@ class BackwardRunner:
         is_known = isinstance(self._losses, ModelLoss) and self._objective.reads_only_answers
         return self.graphs.is_on and is_known and not self._layout_for(ranks).basis_bytes
 
-    def replay(
+    def replay[Samples, T](
         self,
         step: int,
         ranks: Sequence[Ranks],
         checkpointing: bool,
-        work: Callable[[Callable[[Batch], RowLosses], Taps, _Samples], _T],
-        samples: _Samples,
+        work: Callable[[Callable[[Batch], RowLosses], Taps, Samples], T],
+        samples: Samples,
         batch: Batch,
-    ) -> _T:
+    ) -> T:
         """Return `work(forward, taps, samples)` as within `recording`, with the same bits. A graph does it if it can.
 
         Args:
@@ -183,7 +180,7 @@ class BackwardRunner:
         if self._gradient is None:
             self._gradient = torch.empty(self._layout_for(ranks).entries, device=self.device)
 
-        def on_device(forward: Losses, answers: Batch, others: Any) -> _T:
+        def on_device(forward: Losses, answers: Batch, others: Any) -> T:
             # All graphs write to one buffer. An eager pass must not: its result is not copied.
             taps = self.new_taps(step, ranks, self.device, self._gradient if is_capturing() else None)
             own = tree_map(lambda leaf: answers if leaf is ... else leaf, others)

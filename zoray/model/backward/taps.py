@@ -165,9 +165,9 @@ class TappedLinear:
             # All is saved before the product: a checkpoint stops as soon as it has recomputed what was saved, and so
             # skips the last product of its block.
             stand_in = x.new_empty(()).expand(len(x), columns.shape[1])
-            sink = _Sink.apply(stand_in, projected, self._taps.anchor, partial(self._add, part))  # type: ignore[no-untyped-call]
+            sink = _Sink.apply(stand_in, projected, self._taps.anchor, partial(self._add, part))
             product = torch.mm(x, columns) if bias is None else torch.addmm(bias[part].to(x.dtype), x, columns)
-            return _Fork.apply(product, sink)  # type: ignore[no-untyped-call,no-any-return]
+            return _Fork.apply(product, sink)  # type: ignore[no-any-return]
 
         return outputs
 
@@ -255,7 +255,7 @@ def tapped_parameters(modules: Sequence[nn.Module], taps: Taps, may_be_emptied: 
     def read(parameter: nn.Parameter) -> Any:
         if parameter not in taps:
             return parameter.detach()
-        return _Tapped.apply(parameter.detach(), taps.anchor, taps[parameter])  # type: ignore[no-untyped-call]
+        return _Tapped.apply(parameter.detach(), taps.anchor, taps[parameter])
 
     # An attribute of the instance hides the parameter of that name.
     with own_attributes([(module, name, read(parameter)) for module, name, parameter in places]):

@@ -10,7 +10,6 @@ import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -42,7 +41,6 @@ IGNORED = -100
 _OF_TOKENS = {"input_ids", "attention_mask", "labels"}
 _NOT_OF_TOKENS = {"words", "prompt_ids", "prompt_mask", "references", "chats"}
 
-_T = TypeVar("_T")
 
 _forced_splits = 0
 Indices = npt.NDArray[np.int64]
@@ -245,14 +243,14 @@ class Divisible(dict[str, torch.Tensor]):
         return Divisible(self.collate, ids).place(self._device, self.max_tokens, self.lockstep)
 
 
-def in_parts(batch: Batch, work: Callable[[Batch], _T], idle: Callable[[Batch], object] | None = None) -> Iterator[_T]:
+def in_parts[T](batch: Batch, work: Callable[[Batch], T], idle: Callable[[Batch], object] | None = None) -> Iterator[T]:
     """Yield the results of `in_halves`, in step with the replica's other shards. The caller must take all of them.
 
     Args:
         idle: What `keep_up` calls. Default: `work`.
     """
 
-    def announced(part: Batch) -> _T:
+    def announced(part: Batch) -> T:
         announce(part)
         return work(part)
 
@@ -272,7 +270,7 @@ def keep_up(batch: Batch, idle: Callable[[Batch], object]) -> None:
         batch.lockstep.keep_up(lambda: idle(batch.part(batch.ids[-1:])))
 
 
-def in_halves(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
+def in_halves[T](batch: Batch, work: Callable[[Batch], T]) -> Iterator[T]:
     """Yield `work(batch)`, or else the results of its halves in their order, which are split again if they must be."""
     if not isinstance(batch, Divisible):
         yield work(batch)
@@ -287,7 +285,7 @@ def in_halves(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
             yield from in_halves(batch.part(ids), work)
 
 
-def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
+def if_it_fits[T](batches: Sequence[Batch], work: Callable[[], T]) -> T | None:
     """Do some work that runs all these batches at once. Return None if they are too large, and can be split."""
     first = batches[0]
     if not isinstance(first, Divisible):
@@ -304,7 +302,7 @@ def forced_splits() -> int:
     return _forced_splits
 
 
-def unless_out_of_memory(work: Callable[[], _T]) -> _T | None:
+def unless_out_of_memory[T](work: Callable[[], T]) -> T | None:
     """Do some work on a batch that can be split. Return None if it runs out of memory."""
     global _forced_splits
     try:

@@ -46,7 +46,7 @@ class FrozenLogits(NamedTuple):
 
     def __call__(self, part: slice) -> torch.Tensor:
         """Return the logits of a slice of the vocabulary."""
-        product: torch.Tensor = _Product.apply(self.x, self.weight[part].to(self.x.dtype))  # type: ignore[no-untyped-call]
+        product: torch.Tensor = _Product.apply(self.x, self.weight[part].to(self.x.dtype))
         return product if self.bias is None else product + self.bias[part]
 
     def cross_entropies(self, targets: torch.Tensor, temperature: float, width: int) -> torch.Tensor:
@@ -59,7 +59,7 @@ class FrozenLogits(NamedTuple):
 
     def _costs(self, sweep: Callable[..., _Sums], targets: torch.Tensor, temperature: float) -> torch.Tensor:
         x = self.x if torch.is_grad_enabled() else self.x.detach()
-        costs: torch.Tensor = _CrossEntropies.apply(x, self, sweep, targets, temperature)  # type: ignore[no-untyped-call]
+        costs: torch.Tensor = _CrossEntropies.apply(x, self, sweep, targets, temperature)
         return costs
 
 

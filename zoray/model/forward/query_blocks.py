@@ -109,7 +109,7 @@ def _in_blocks(
         vars(twin).update(zip(names, tensors[3:], strict=True))
         return eager(twin, *tensors[:3], mask.part(queries, keys))[0]
 
-    return _InBlocks.apply(block, mask.blocks, query, key, value, *own.values())  # type: ignore[no-untyped-call,no-any-return]
+    return _InBlocks.apply(block, mask.blocks, query, key, value, *own.values())  # type: ignore[no-any-return]
 
 
 class _InBlocks(torch.autograd.Function):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
 from dataclasses import fields
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -20,21 +20,19 @@ from zoray.model.forward.model_loss import Layout, ModelLoss, as_wide_as
 from zoray.model.forward.objective import Losses, Objective
 from zoray.system.graphs import Graphs
 
-_T = TypeVar("_T")
-
-Work = Callable[..., _T]
+type Work[T] = Callable[..., T]
 """A function of a `Losses` that runs the model, of the batch's `Objective.answers`, and of further arguments."""
 
 
-def replayed(
+def replayed[T](
     graphs: Graphs,
     name: Hashable,
     run: Callable[[Batch], RowLosses],
     objective: Objective,
     batch: Batch,
-    work: Work[_T],
+    work: Work[T],
     *arguments: Any,
-) -> _T:
+) -> T:
     """Return the result of some work on a batch, from a replay if that is possible.
 
     Args:
@@ -44,7 +42,7 @@ def replayed(
     if not isinstance(run, ModelLoss):  # a loss of the user's own
         return work(partial(run, batch), batch, *arguments)
 
-    def on_device(layout: Layout, answers: Batch, *arguments: Any) -> _T:
+    def on_device(layout: Layout, answers: Batch, *arguments: Any) -> T:
         return work(partial(run.losses, layout, answers), answers, *arguments)
 
     layout = run.prepare(batch)

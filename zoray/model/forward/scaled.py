@@ -109,7 +109,7 @@ class ScaledForward(ABC):
             group = math.gcd(width, self._block)
             scales = scales.repeat_interleave(self._block // group, 1)[:, : height * width // group]
         by_row = scales.reshape(len(scales), height, -1)
-        outputs: torch.Tensor = _Product.apply(x, by_row, self.codes(x.device))  # type: ignore[no-untyped-call]
+        outputs: torch.Tensor = _Product.apply(x, by_row, self.codes(x.device))
         bias: torch.Tensor | None = self.layer.bias
         return outputs if bias is None else outputs + bias.to(x.dtype)
 

@@ -103,7 +103,7 @@ def _forward(layer: Any, in_pieces: bool, x: torch.Tensor) -> torch.Tensor:
         scales = layer._parameters[SCALES]
     bias = None if layer.bias is None else layer.bias.to(inputs.dtype)
     # `data`, because a store empties the parameters themselves before the backward pass.
-    outputs: torch.Tensor = _Frozen.apply(inputs, bias, layer.weight.data, scales.data, product)  # type: ignore[no-untyped-call]
+    outputs: torch.Tensor = _Frozen.apply(inputs, bias, layer.weight.data, scales.data, product)
     return outputs.to(x.dtype)
 
 

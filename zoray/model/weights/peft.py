@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -32,10 +32,9 @@ _SAMPLED_WEIGHTS = 1 << 18
 
 def _convert(settings: Any, model: Any) -> None:
     """Change the targets of a `peft.LoraConfig` as `peft` does for a model."""
-    with suppress(ImportError):  # older versions convert nothing
-        from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
+    from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 
-        convert_peft_config_for_transformers(settings, model, None)
+    convert_peft_config_for_transformers(settings, model, None)
 
 
 def misread_names(model: Any) -> set[str]:

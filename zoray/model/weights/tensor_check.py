@@ -6,7 +6,6 @@ expect.
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -50,11 +49,8 @@ def checking_tensors(config: ModelKeys, replaces_head: bool = False) -> Iterator
 
 def _unexpected(model: Any, unused: set[str]) -> set[str]:
     """Return the names of unused tensors, without those that the architecture expects to skip."""
-    adjust = model._adjust_missing_and_unexpected_keys
-    if "unexpected_keys" in inspect.signature(adjust).parameters:  # transformers 5.0
-        return set(adjust(set(), unused)[1])
     report = SimpleNamespace(missing_keys=set(), unexpected_keys=unused)
-    adjust(report)
+    model._adjust_missing_and_unexpected_keys(report)
     return set(report.unexpected_keys)
 
 

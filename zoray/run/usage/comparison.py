@@ -15,7 +15,7 @@ from zoray.run.usage.code import Code
 from zoray.schema.tasks.reward import RewardTask
 
 
-def first_difference(code: Code, exported: Any, encoder: Encoder, rows: Sequence[Row]) -> str | None:
+def first_difference(code: Code, exported: Any, encoder: Encoder[Any], rows: Sequence[Row]) -> str | None:
     """Say for which row the code, with the `exported` tokenizer, differs from the run's encoder; or return None.
 
     Raises:
@@ -32,7 +32,7 @@ def first_difference(code: Code, exported: Any, encoder: Encoder, rows: Sequence
     return None
 
 
-def _agrees(kind: str, encoded: Any, encoder: Encoder, row: Row) -> bool:
+def _agrees(kind: str, encoded: Any, encoder: Encoder[Any], row: Row) -> bool:
     task = encoder.task
     if kind == "head":
         cells, _ = row

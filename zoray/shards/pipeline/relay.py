@@ -170,7 +170,7 @@ class Relay:
         """Return `values` in place of `before`. In a backward pass, `back` turns the gradient into that of `before`."""
         if self.anchor is None or not torch.is_grad_enabled():
             return values
-        return _Cut.apply(before, values.detach(), self.anchor, back)  # type: ignore[no-untyped-call]
+        return _Cut.apply(before, values.detach(), self.anchor, back)
 
     def _send_gradient(self, rank: int, gradient: torch.Tensor) -> torch.Tensor:
         self._channel.send(rank, gradient, _GRADIENT)

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import distributed, nn
@@ -27,8 +27,6 @@ from zoray.shards.sweeps import ELSEWHERE, discarding
 from zoray.shards.turns import own_attributes
 from zoray.spsa.directions import Directions
 from zoray.system.devices import free_bytes
-
-_T = TypeVar("_T")
 
 _TAPS = "taps"
 
@@ -79,12 +77,12 @@ class Pipeline(WholeWeights, Shards):
     def room(self) -> int:
         return free_bytes(self._device) // (self.size if self._device.type == "cpu" else 1)
 
-    def sweep(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def sweep[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Run the same functions in all shards, which overlap. Only rank 0 has the outputs of the model."""
         with self.one_way():
             return self.sweep_alike(works)
 
-    def overlap(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def overlap[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         with self.one_way():
             return overlap(works, self.rank, self._passes_at_once)
 
@@ -98,16 +96,16 @@ class Pipeline(WholeWeights, Shards):
             logging.getLogger(__name__).warning(text, at_once, self.size)
         return at_once
 
-    def divide(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def divide[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         return self.from_head(self.sweep(works))
 
-    def observe(self, works: Sequence[Callable[[], _T]]) -> list[_T]:
+    def observe[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         return self.sweep(works)
 
     def own_share(self, modules: Mapping[str, nn.Module]) -> list[str]:
         return [name for name, module in modules.items() if self._owners.get(module, 0) == self.rank]
 
-    def with_others(self, seen: list[_T]) -> list[_T]:
+    def with_others[T](self, seen: list[T]) -> list[T]:
         return list(chain(*self.from_all(seen)))
 
     def one_way(self) -> AbstractContextManager[None]:
@@ -123,11 +121,11 @@ class Pipeline(WholeWeights, Shards):
         finally:
             self._relay.is_one_way = False
 
-    def from_head(self, value: _T) -> _T:
+    def from_head[T](self, value: T) -> T:
         with self._channel.waits.timed():
             return self._broadcast(value)
 
-    def once(self, work: Callable[[], _T]) -> _T:
+    def once[T](self, work: Callable[[], T]) -> T:
         result: Any = None
         fault: Exception | None = None
         try:
@@ -135,13 +133,13 @@ class Pipeline(WholeWeights, Shards):
         except Exception as error:
             fault = error
         told = fault if fault is None or isinstance(fault, ZorayError) else OSError(ELSEWHERE)
-        shared: _T
+        shared: T
         shared, told = self._broadcast((result, told))
         if told is not None:
             raise fault or told
         return shared
 
-    def _broadcast(self, value: _T) -> _T:
+    def _broadcast[T](self, value: T) -> T:
         values = [value]
         distributed.broadcast_object_list(values, 0, self._group)
         return values[0]

@@ -74,7 +74,7 @@ class Method(ABC):
         """Return the factor of the learning rate that the method has found for this model, or 1 if it seeks none."""
         return 1.0
 
-    def check(self, step: int, slopes: Slopes) -> None:  # noqa: B027 (most methods take any slopes)
+    def check(self, step: int, slopes: Slopes) -> None:
         """Raise a `ZorayError` if the slopes lack something that the method needs."""
 
 

@@ -17,7 +17,7 @@ Example:
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -25,13 +25,12 @@ import numpy.typing as npt
 if TYPE_CHECKING:  # the coordinator has no torch, and needs `row_sums`
     import torch
 
-_Array = TypeVar("_Array", "torch.Tensor", npt.NDArray[np.float32])
 
 _NORM_BLOCKS = 1 << 15
 """Blocks that `norm` squares at a time, which bounds its memory."""
 
 
-def row_sums(values: _Array) -> _Array:
+def row_sums[Array: (torch.Tensor, npt.NDArray[np.float32])](values: Array) -> Array:
     """Return the sum of each row, (rows, 2^k) -> (rows, 1). Unlike `sum`, it adds in one order on every device."""
     while half := values.shape[1] // 2:
         values = values[:, :half] + values[:, half:]

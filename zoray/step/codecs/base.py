@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -24,7 +24,7 @@ from zoray.ledger.commits import Ranks, float32
 from zoray.ledger.header import Prepared, recorded_ranks
 from zoray.spsa.methods.base import total
 from zoray.step.codecs.signal import DataSet, Squares, share_of_signal
-from zoray.step.records import NOT_FINITE, Decoder, EncodedGradient, Gradient, PassResult, StepGradient, Values
+from zoray.step.records import NOT_FINITE, Decoder, EncodedGradient, Gradient, PassResult, StepGradient
 
 if TYPE_CHECKING:
     import torch
@@ -32,10 +32,6 @@ if TYPE_CHECKING:
     from zoray.model.replica import Replica
     from zoray.spsa.directions import Layout
 
-_Measured = TypeVar("_Measured")
-Combined = TypeVar("Combined")
-_Inner = TypeVar("_Inner", bound="Codec[Any, Any]")
-_Float = TypeVar("_Float", np.float32, np.float64)
 
 Aggregation = Literal["mean", "trimmed_mean", "median"]
 
@@ -49,7 +45,7 @@ _WHOLE = 1 << 24
 """The shares of data sets are rounded to multiples of 1 / _WHOLE, so that the weights of passes are integers."""
 
 
-class Codec(ABC, Generic[_Measured, Combined]):
+class Codec[Measured, Combined](ABC):
     """Encodes an estimator's results as messages, and combines a step's messages into the optimizer's input."""
 
     def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
@@ -71,7 +67,7 @@ class Codec(ABC, Generic[_Measured, Combined]):
         return self
 
     @abstractmethod
-    def encode(self, replica: Replica, step: int, measured: _Measured) -> PassResult:
+    def encode(self, replica: Replica, step: int, measured: Measured) -> PassResult:
         """Quantize the result of a pass into its message. It runs on the replica."""
 
     @abstractmethod
@@ -130,10 +126,10 @@ class Codec(ABC, Generic[_Measured, Combined]):
 
 
 @dataclass(frozen=True)
-class WrappingCodec(Codec[_Measured, Combined], Generic[_Measured, Combined, _Inner]):
+class WrappingCodec[Measured, Combined, Inner: Codec[Any, Any]](Codec[Measured, Combined]):
     """Base class of codecs that wrap another, `inner`, and add to its messages. `inner` chooses the shapes."""
 
-    inner: _Inner
+    inner: Inner
 
     def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
         return self.inner.prepare(replica, unreached)
@@ -185,7 +181,7 @@ class StepScale(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GradientCodec(Codec[Gradient, StepGradient[Values]]):
+class GradientCodec[Values](Codec[Gradient, StepGradient[Values]]):
     """Base class of the codecs for backprop. A pass whose loss or gradient is not finite is left out of its step."""
 
     loss: StepScale
@@ -384,7 +380,7 @@ def is_robust_mean(how: Aggregation, passes: int) -> bool:
     return how != "mean" and passes >= 3
 
 
-def robust_mean(values: npt.NDArray[_Float], how: Aggregation) -> npt.NDArray[_Float]:
+def robust_mean[Float: (np.float32, np.float64)](values: npt.NDArray[Float], how: Aggregation) -> npt.NDArray[Float]:
     """Return the trimmed mean over the first axis. The median is the trimmed mean that keeps one or two."""
     at_each_end = (len(values) - 1) // 2 if how == "median" else max(1, int(_TRIMMED_SHARE * len(values)))
     kept = np.sort(values, axis=0)[at_each_end:-at_each_end]

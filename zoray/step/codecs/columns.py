@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache, cached_property, lru_cache, partial
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,10 +32,6 @@ from zoray.step.codecs.rounding import (
 from zoray.step.codecs.signal import ordered_sum
 from zoray.step.records import EncodedGradient
 from zoray.system.cpus import logical_cpus
-
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
-_Number = TypeVar("_Number", np.float32, np.int32)
 
 Integers = npt.NDArray[np.signedinteger[Any]]
 Sums = npt.NDArray[np.int32]
@@ -83,7 +79,7 @@ def cut(count: int, size: int) -> list[slice]:
     return [slice(start, min(start + size, count)) for start in range(0, count, size)]
 
 
-def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[_T]:
+def in_threads[Item, T](function: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
     """Return a function's value for each item. Items are independent, so the number of threads changes no bit."""
     if len(items) < 2:
         return list(map(function, items))
@@ -93,7 +89,7 @@ def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[
         return list(threads.map(function, items))
 
 
-def map_chunks(function: Callable[[slice], _T], blocks: int, together: int = 1) -> list[_T]:
+def map_chunks[T](function: Callable[[slice], T], blocks: int, together: int = 1) -> list[T]:
     """Return a function's value for each slice of at most `together` chunks, computed in threads."""
     return in_threads(function, cut(blocks, together * CHUNK))
 
@@ -196,7 +192,7 @@ class Columns:
         return np.frombuffer(sketches.slopes, np.uint8).reshape(self.blocks, -1)
 
 
-def times(integers: Integers, factors: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
+def times[Number: (np.float32, np.int32)](integers: Integers, factors: npt.NDArray[Number]) -> npt.NDArray[Number]:
     """Return columns times a factor for each, in the type of the factors."""
     values = integers.astype(factors.dtype)
     values *= factors

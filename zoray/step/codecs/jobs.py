@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import iadd
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -20,9 +20,6 @@ from zoray.step.codecs.rounding import Floats, Rotation, Rounding, rotations
 from zoray.step.codecs.running_sum import RunningSum, Term
 from zoray.step.records import EncodedGradient
 
-Value = TypeVar("Value")
-_Value_co = TypeVar("_Value_co", covariant=True)
-
 FEW_PASSES = 4
 """Most passes that are added after the last has arrived. Their float32 factors depend on the targets of all."""
 
@@ -30,10 +27,10 @@ _CHUNKS_TOGETHER = 7
 """Chunks that the plain mean of few passes takes at once. With fewer, its threads mostly wait for the GIL."""
 
 
-class Job(Protocol[_Value_co]):
+class Job[ValueT](Protocol):
     """What a reducer does with its blocks of some messages."""
 
-    def run(self, running: RunningSum, messages: Sequence[EncodedGradient]) -> _Value_co:
+    def run(self, running: RunningSum, messages: Sequence[EncodedGradient]) -> ValueT:
         """Return the value for these blocks. `running` is the reducer's own, and has their format."""
 
     def is_value(self, value: object, columns: Columns) -> bool:
@@ -43,7 +40,7 @@ class Job(Protocol[_Value_co]):
 class Reducers(Protocol):
     """Those that share the blocks of a run's messages. One thread at a time may use them."""
 
-    def run(self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
+    def run[Value](self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
         """Return each reducer's value, in the order of their blocks.
 
         Raises:
@@ -57,7 +54,7 @@ class OneReducer:
     def __init__(self, columns: Columns) -> None:
         self._running = RunningSum(columns)
 
-    def run(self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
+    def run[Value](self, job: Job[Value], messages: Sequence[EncodedGradient]) -> list[Value]:
         return [job.run(self._running, messages)]
 
 

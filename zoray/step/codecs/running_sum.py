@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -19,8 +19,6 @@ from zoray.ledger.commits import SLOPE_BLOCK
 from zoray.step.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Sums, in_threads, map_chunks
 from zoray.step.codecs.rounding import GRIDS, Floats, Rotation
 from zoray.step.records import EncodedGradient
-
-_T = TypeVar("_T")
 
 _WEIGHT_BITS = 11
 """A block's largest weight is at least 2^11 times its power of two, if the integers have room for that."""
@@ -70,7 +68,7 @@ class RunningSum:
         self._is_valid = False
         return chunks
 
-    def _update(self, passes: Sequence[Term], read: Callable[[slice, Sums], _T]) -> list[_T]:
+    def _update[T](self, passes: Sequence[Term], read: Callable[[slice, Sums], T]) -> list[T]:
         """Add the new passes, and return what a function makes of each chunk's sums while they are in the cache."""
         old = [added.term for added in self._terms]
         goes_on = self._is_valid and not _without(old, passes)
@@ -81,7 +79,7 @@ class RunningSum:
         new = in_threads(self._weighed, _without(passes, old))
         self._make_room(new)
 
-        def update(chunk: slice) -> _T:
+        def update(chunk: slice) -> T:
             sums = self._sums[chunk.start]
             if new:
                 self._add_terms(sums, new, chunk)

@@ -16,7 +16,7 @@ from zoray.step.gradients.base import Data, Estimator
 from zoray.step.gradients.dpo import Dpo
 from zoray.step.gradients.losses import Likelihood, Loss
 from zoray.step.records import Gradient, Work
-from zoray.step.rollouts.source import Samples, Source
+from zoray.step.rollouts.source import Source
 from zoray.system.devices import out_of_memory
 from zoray.system.progress import expect_forwards
 
@@ -35,7 +35,7 @@ _TRIAL_FORWARDS_WITH_STORE = 16
 
 
 @dataclass(frozen=True)
-class Backprop(Estimator[Samples, Gradient]):
+class Backprop[Samples](Estimator[Samples, Gradient]):
     """Backpropagates a loss. Activation checkpointing does not change a bit of the result.
 
     Attributes:

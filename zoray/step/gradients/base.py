@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Protocol, Self
 
 from zoray.ledger.header import Prepared
 from zoray.schema.plan import Extent
 from zoray.step.records import Work
-from zoray.step.rollouts.source import Samples, Source
+from zoray.step.rollouts.source import Source
 
 if TYPE_CHECKING:
     from torch import nn
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from zoray.model.forward.batch import Batch
     from zoray.model.forward.loss import RowLosses
     from zoray.model.replica import Replica
-
-Measured = TypeVar("Measured")
 
 
 class Data(Protocol):
@@ -38,7 +36,7 @@ class Data(Protocol):
         """Prepare what `of_pass` will probably be asked for next."""
 
 
-class Estimator(ABC, Generic[Samples, Measured]):
+class Estimator[Samples, Measured](ABC):
     """Measures the gradient of a pass, by SPSA or by backprop. It never changes the replica's weights.
 
     Attributes:

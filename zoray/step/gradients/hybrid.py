@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Generic, Self
+from typing import TYPE_CHECKING, Self
 
 from zoray.ledger.commits import make_commit
 from zoray.ledger.header import Prepared
@@ -20,8 +20,8 @@ from zoray.step.gradients.backprop import Backprop
 from zoray.step.gradients.base import Data, Estimator
 from zoray.step.gradients.spsa import Spsa
 from zoray.step.optimizers.base import MethodOptimizer, Optimizer
-from zoray.step.records import Gradient, PassResult, Step, StepGradient, Values, Work
-from zoray.step.rollouts.source import Samples, Source
+from zoray.step.records import Gradient, PassResult, Step, StepGradient, Work
+from zoray.step.rollouts.source import Source
 
 if TYPE_CHECKING:
     from torch import nn
@@ -34,7 +34,7 @@ Probes = list[ProbeResult]
 
 
 @dataclass(frozen=True)
-class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
+class Hybrid[Samples](Estimator[Samples, tuple[Gradient, Probes]]):
     """Measures the top blocks with `upper`, and those below with `lower`."""
 
     upper: Backprop[Samples]
@@ -72,7 +72,9 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
         return self.upper.plain_pass(replica, batches)
 
 
-class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Values], Probes], GradientCodec[Values]]):
+class HybridCodec[Values](
+    WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Values], Probes], GradientCodec[Values]]
+):
     """Sends the sketches and the one slope in one message. The budget of the sketches leaves room for the slopes."""
 
     def encode(self, replica: Replica, step: int, measured: tuple[Gradient, Probes]) -> PassResult:
@@ -96,7 +98,7 @@ class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Valu
 
 
 @dataclass(frozen=True)
-class HybridOptimizer(Optimizer[tuple[StepGradient[Values], Probes]], Generic[Values]):
+class HybridOptimizer[Values](Optimizer[tuple[StepGradient[Values], Probes]]):
     """`upper` for the top blocks, and the method `curvature` below them.
 
     Attributes:

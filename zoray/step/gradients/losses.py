@@ -6,9 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Generic, NamedTuple, Self, cast
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, cast
 
 from zoray.schema import RunConfig
 from zoray.schema.backprop import LOSSES, LossClass
@@ -22,8 +20,6 @@ if TYPE_CHECKING:
     from zoray.model.forward.objective import Objective
     from zoray.model.replica import Replica
     from zoray.step.records import PassResult
-
-_Samples = TypeVar("_Samples", default="Batch")
 
 
 class PassLoss(NamedTuple):
@@ -54,7 +50,7 @@ class PassLoss(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Loss(LossClass, ABC, Generic[_Samples]):
+class Loss[Samples](LossClass, ABC):
     """Base class of losses. A loss works with every optimizer.
 
     A subclass writes `compute`, and may override the other methods. It must keep nothing between passes: any replica
@@ -95,12 +91,12 @@ class Loss(LossClass, ABC, Generic[_Samples]):
         """Return the batch for `compute`, by default unchanged. The model may run here, without gradients."""
         return batch
 
-    def source(self) -> Source[_Samples]:
+    def source(self) -> Source[Samples]:
         """Return the samples stage, which produces the second argument of `compute`. By default, it calls `batch`."""
-        return cast(Source[_Samples], Examples(self.batch))
+        return cast(Source[Samples], Examples(self.batch))
 
     @abstractmethod
-    def compute(self, forward: Callable[[Batch], RowLosses], batch: _Samples) -> PassLoss:
+    def compute(self, forward: Callable[[Batch], RowLosses], batch: Samples) -> PassLoss:
         """Return the loss of a pass.
 
         Args:
@@ -138,7 +134,7 @@ class Loss(LossClass, ABC, Generic[_Samples]):
         return None
 
 
-class Likelihood(Loss):
+class Likelihood(Loss[Any]):
     """`loss: likelihood`: the cross entropy, averaged over all targets of a step, and not pass by pass."""
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:

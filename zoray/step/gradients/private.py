@@ -15,20 +15,20 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, NamedTuple, Self, cast
 
 from zoray.errors import NumericsError
 from zoray.ledger.header import Prepared
 from zoray.schema import RunConfig
 from zoray.schema.plan import DirectionPlan
 from zoray.spsa.methods.probes import ProbeResult
-from zoray.step.codecs.base import Codec, Combined, WrappingCodec, is_size
+from zoray.step.codecs.base import Codec, WrappingCodec, is_size
 from zoray.step.gradients.backprop import Backprop
-from zoray.step.gradients.base import Data, Estimator, Measured
+from zoray.step.gradients.base import Data, Estimator
 from zoray.step.gradients.losses import Likelihood
 from zoray.step.gradients.spsa import Spsa
 from zoray.step.records import NO_SLOPE, EncodedGradient, Gradient, PassResult, Work
-from zoray.step.rollouts.source import Samples, Source
+from zoray.step.rollouts.source import Source
 
 if TYPE_CHECKING:
     import torch
@@ -49,7 +49,7 @@ _DONE = PassResult((), 0.0, 0.0)
 """The message of a pass that has computed a part."""
 
 
-class PrivateSum(NamedTuple, Generic[Measured]):
+class PrivateSum[Measured](NamedTuple):
     """A sum that is charged to a budget.
 
     Attributes:
@@ -62,7 +62,7 @@ class PrivateSum(NamedTuple, Generic[Measured]):
     value: Measured | bytes
 
 
-class Private(Estimator[Samples, PrivateSum[Measured] | None]):
+class Private[Samples, Measured](Estimator[Samples, PrivateSum[Measured] | None]):
     """Clips a vector for each example of a secret sample, and adds noise to their sum. It serves one replica."""
 
     def __init__(self, inner: Estimator[Samples, Measured], config: RunConfig) -> None:
@@ -132,7 +132,7 @@ class Private(Estimator[Samples, PrivateSum[Measured] | None]):
         return self.inner.plain_pass(replica, [self._data.first()])
 
 
-class PrivateBackprop(Private[Samples, Gradient]):
+class PrivateBackprop[Samples](Private[Samples, Gradient]):
     """DP-SGD's gradient (Abadi et al. 2016).
 
     Attributes:
@@ -182,7 +182,7 @@ class PrivateBackprop(Private[Samples, Gradient]):
         return Gradient((mean * self._config.batch_size).float(), 0.0, self._config.batch_size)
 
 
-def gradient_alone(
+def gradient_alone[Samples](
     backprop: Backprop[Samples], replica: Replica, source: Source[Samples], example: Batch
 ) -> torch.Tensor:
     """Return the gradient of an example's mean loss, (1, weights)."""
@@ -190,7 +190,7 @@ def gradient_alone(
     return gradient.values[None] / max(1, int(gradient.targets))
 
 
-class PrivateProbe(PrivateBackprop[Samples]):
+class PrivateProbe[Samples](PrivateBackprop[Samples]):
     """The same for a linear probe. Its examples are features, and it computes their gradients itself."""
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
@@ -230,7 +230,7 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
 
 
 @dataclass(frozen=True)
-class PrivateCodec(WrappingCodec[PrivateSum[Measured] | None, Combined, Codec[Measured, Combined]]):
+class PrivateCodec[Measured, Combined](WrappingCodec[PrivateSum[Measured] | None, Combined, Codec[Measured, Combined]]):
     """Records each message in the key's store before it is sent, so that a repeated step releases nothing new."""
 
     parts: int = 1

@@ -163,7 +163,9 @@ def _placings(kind: MemoryKind, stored_as: str | None) -> Iterator[AbstractConte
     yield from kind.placings(stored_as)
 
 
-def make_trainable_file(config: RunConfig, model: nn.Module, task: Task, memory: MakeMemory | None = None) -> bytes:
+def make_trainable_file(
+    config: RunConfig, model: nn.Module, task: Task[Any], memory: MakeMemory | None = None
+) -> bytes:
     """Return the run's core.safetensors, or empty if its trainable has none.
 
     Args:
@@ -239,7 +241,7 @@ def make_replica(
     return replica
 
 
-def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
+def make_batches(config: RunConfig, task: Task[Any], model: nn.Module, device: str = "cpu") -> Batches:
     """Return the batches of a run, for the model of its replica."""
     return make_trainable(config).batches(task, model, device)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import torch
 
@@ -17,7 +19,7 @@ _SHORT_ROW = 512
 """Number of tokens up to which the weights decide whether a run fits, and not a row."""
 
 
-def check_row_memory(config: RunConfig, task: Task | None) -> None:
+def check_row_memory(config: RunConfig, task: Task[Any] | None) -> None:
     """Raise ConfigError if the longest row does not fit beside the weights, which this process has yet to load.
 
     Args:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zoray.data.base import Task
 from zoray.data.load import open_task
@@ -22,7 +22,7 @@ def load_task(
     *,
     for_training: bool = True,
     preparation: Preparation | None = None,
-) -> Task:
+) -> Task[Any]:
     """Return the task of a run, with the objective that it trains on. The arguments are those of `open_task`.
 
     Raises:

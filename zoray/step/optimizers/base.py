@@ -5,22 +5,22 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Generic, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from zoray.schema import RunConfig
 from zoray.schema.backprop import OptimizerClass
 from zoray.shards.optimizer_state import OptimizerState
 from zoray.spsa.methods.base import Method
 from zoray.spsa.methods.probes import ProbeResult, StepUpdate, decide_commit
-from zoray.step.codecs.base import Aggregation, Combined, GradientCodec, StepScale
-from zoray.step.records import Step, StepGradient, Values
+from zoray.step.codecs.base import Aggregation, GradientCodec, StepScale
+from zoray.step.records import Step, StepGradient
 
 if TYPE_CHECKING:
     from zoray.shards.base import WeightStore
     from zoray.spsa.directions import Layout
 
 
-class Optimizer(ABC, Generic[Combined]):
+class Optimizer[Combined](ABC):
     """Makes the commit of a step, and the object with which replicas apply it. It is immutable."""
 
     @abstractmethod
@@ -75,7 +75,7 @@ class MethodOptimizer(Optimizer[list[ProbeResult]]):
         )
 
 
-class GradientOptimizer(Optimizer[StepGradient[Values]], OptimizerClass):
+class GradientOptimizer[Values](Optimizer[StepGradient[Values]], OptimizerClass):
     """An optimizer of backward passes, as the key `optimizer` names one. It chooses the codec that it needs."""
 
     keys: ClassVar[tuple[str, ...]]

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from zoray.step.rollouts.episodes import Episode
     from zoray.step.rollouts.rewards import Rewarded
 
-_T = TypeVar("_T")
 
 _BACKWARD_TOKENS = 4096
 """Number of tokens from which on a larger backward pass takes more memory, and no less time for a token."""
@@ -101,14 +100,14 @@ class Groups(Source[Rollouts]):
         # All processes of a sharded replica must take part in the backward pass of any.
         return Rollouts(rewards, len(used), self._rows(replica, used or episodes[:1]))
 
-    def in_parts(self, replica: Replica, step: int, batch: Batch, work: Callable[[Rollouts], _T]) -> Iterator[_T]:
+    def in_parts[T](self, replica: Replica, step: int, batch: Batch, work: Callable[[Rollouts], T]) -> Iterator[T]:
         """Sample and score once, and split only the rows that are trained. The first part has all rewards."""
         from zoray.model.forward.batch import Divisible
 
         rewards, episodes, used = self._scored(replica, step, batch)
         rows = _equal(used)
 
-        def of_rows(part: Sequence[Row]) -> _T:
+        def of_rows(part: Sequence[Row]) -> T:
             trained = [episode for row in part for episode in row]
             return work(Rollouts(rewards if part[0] is rows[0] else [], len(trained), self._rows(replica, trained)))
 
@@ -217,7 +216,7 @@ def _parts(rows: Sequence[Row], limit: int | None, replica: Replica) -> list[lis
     return parts
 
 
-def _in_halves(rows: Sequence[Row], work: Callable[[Sequence[Row]], _T]) -> Iterator[_T]:
+def _in_halves[T](rows: Sequence[Row], work: Callable[[Sequence[Row]], T]) -> Iterator[T]:
     """Yield `work(rows)`, or if that runs out of memory, the results of its halves."""
     from zoray.model.forward.batch import smallest_part, unless_out_of_memory
 

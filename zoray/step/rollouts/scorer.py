@@ -41,10 +41,10 @@ class Scorer(ABC):
         """Return what the ledger knows it by. Only what follows `SOURCE` in this text may change during a run."""
         return self.name
 
-    def start(self, device: torch.device) -> None:  # noqa: B027 (most scorers load nothing)
+    def start(self, device: torch.device) -> None:
         """Load what scoring needs on a replica's device, unless that is done."""
 
-    def score_early(self, groups: Sequence[Group], batch: Sequence[Episode]) -> None:  # noqa: B027 (it is optional)
+    def score_early(self, groups: Sequence[Group], batch: Sequence[Episode]) -> None:
         """Begin the work of `score` for whole episodes, while others of their batch are sampled. It must not block.
 
         It must not change what `score` returns. Only a scorer that `compares` gets whole groups.

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 if TYPE_CHECKING:
     import torch
@@ -17,11 +17,8 @@ if TYPE_CHECKING:
     from zoray.model.forward.loss import RowLosses
     from zoray.model.replica import Replica
 
-Samples = TypeVar("Samples")
-_T = TypeVar("_T")
 
-
-class Source(ABC, Generic[Samples]):
+class Source[Samples](ABC):
     """Turns a batch of examples into the samples of a loss. It may run the model, without gradients."""
 
     def start(self, replica: Replica) -> None:
@@ -35,7 +32,7 @@ class Source(ABC, Generic[Samples]):
     def inputs(self, samples: Samples) -> Batch:
         """Return the rows that the backward pass will run."""
 
-    def in_parts(self, replica: Replica, step: int, batch: Batch, work: Callable[[Samples], _T]) -> Iterator[_T]:
+    def in_parts[T](self, replica: Replica, step: int, batch: Batch, work: Callable[[Samples], T]) -> Iterator[T]:
         """Yield the result of some work on the samples, or on parts of them if they do not fit into memory."""
         from zoray.model.forward.batch import in_parts
 

@@ -61,7 +61,7 @@ class Trainable:
         """
         raise NotImplementedError
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return the run's core.safetensors, if `has_file`. With an external engine, `runnable_model` loads weights."""
         return b""
 
@@ -76,7 +76,7 @@ class Trainable:
     def use_store(self, model: nn.Module, store: Sweeps) -> None:
         """Tell the attached model of the replica's weight store, if it runs forwards outside of passes."""
 
-    def batches(self, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
+    def batches(self, task: Task[Any], model: nn.Module, device: str = "cpu") -> Batches:
         """Return the batches of the run, for the model that `attach` has returned."""
         from zoray.step.batches import Batches
 
@@ -117,7 +117,7 @@ class Trainable:
 class WithTokenRows(Trainable):
     """A trainable that also trains the rows of new tokens, where it leaves the embeddings or the head frozen."""
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         from zoray.step.trainables.new_tokens import make_token_file
 
         return make_token_file(self._keys, runnable_model, task)

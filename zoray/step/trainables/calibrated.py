@@ -71,7 +71,7 @@ class Calibrated(Trainable):
                 add_head_adapter(model, rank)
         return model
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return the factors A.
 
         Raises:
@@ -120,7 +120,7 @@ class Calibrated(Trainable):
         modules = model.get_base_model().named_modules()
         return {name: module.lora_A["default"] for name, module in modules if "lora_A" in module._modules}
 
-    def _warn_of_tokens(self, model: nn.Module, task: Task) -> None:
+    def _warn_of_tokens(self, model: nn.Module, task: Task[Any]) -> None:
         from zoray.step.trainables.new_tokens import warn_of_untrained
 
         warn_of_untrained(self._keys, model, task, "Use trainable: lora with optimizer: adamw")
@@ -141,7 +141,7 @@ class Calibrated(Trainable):
         merge_head_adapter(model)
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
 
-    def _default_examples(self, task: Task) -> int:
+    def _default_examples(self, task: Task[Any]) -> int:
         if not self._discriminates:
             return _EXAMPLES if task.settings.has_targets else _COMPLETIONS
         classes = task.num_labels or count_label_words(task.settings)
@@ -192,7 +192,7 @@ class _OnSavedAdapter(Continuing, Calibrated):
 
         return {name: adapter.A for name, adapter in stacked_adapters(model.get_base_model()).items()}
 
-    def _warn_of_tokens(self, model: nn.Module, task: Task) -> None:
+    def _warn_of_tokens(self, model: nn.Module, task: Task[Any]) -> None:
         if not self._saved.whole_weights:  # those may be the trained rows
             super()._warn_of_tokens(model, task)
 

@@ -125,7 +125,7 @@ class _Recording:
 def find_factors(
     model: Any,
     targets: Mapping[str, Target],
-    task: Task,
+    task: Task[Any],
     *,
     rank: int,
     examples: int,
@@ -179,7 +179,7 @@ def _no_factors(why: str) -> DataError:
     return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
 
 
-def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Batch]:
+def _batches(model: Any, task: Task[Any], ids: npt.NDArray[np.int64]) -> Iterator[Batch]:
     """Yield the examples on the model's device. A task with rewards samples its completions when they are needed."""
     at_once = 4 * _BATCH_SIZE
     for start in range(0, len(ids), at_once):
@@ -189,7 +189,7 @@ def _batches(model: Any, task: Task, ids: npt.NDArray[np.int64]) -> Iterator[Bat
             yield moved(batch, model.device)
 
 
-def _trial_row(batch: Batch, task: Task) -> Batch:
+def _trial_row(batch: Batch, task: Task[Any]) -> Batch:
     """Return one short row of a batch. Finding a model's loss takes all logits, which no pass needs room for."""
     row = {name: tensor[-1:] if tensor.dim() else tensor for name, tensor in batch.items()}
     return cut_rows(row, _TRIAL_TOKENS) if task.settings.architecture == "causal" else row
@@ -389,7 +389,7 @@ def _slope(
     loss: ModelLoss,
     targets: Mapping[str, Target],
     factors: Factors,
-    task: Task,
+    task: Task[Any],
     ids: npt.NDArray[np.int64],
     with_wrong_labels: bool,
 ) -> float:
@@ -433,7 +433,7 @@ def _random_changes(targets: Mapping[str, Target], factors: Factors) -> _Changes
 
 
 def _changed_losses(
-    loss: ModelLoss, task: Task, examples: Sequence[tuple[Batch, _Changes]], distance: float
+    loss: ModelLoss, task: Task[Any], examples: Sequence[tuple[Batch, _Changes]], distance: float
 ) -> list[RowLosses]:
     """Return the loss of each example at a distance along its own changes, from one forward."""
     batches = [batch for batch, _ in examples]

@@ -34,7 +34,7 @@ class Head(Trainable):
         """Freeze everything. The probe comes with `attach`, when there are data."""
         return model.requires_grad_(False)
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return the whitening, and the features of the training examples."""
         from zoray.shards.sweeps import Sweeps
         from zoray.step.batches import Batches
@@ -58,7 +58,7 @@ class Head(Trainable):
     def use_store(self, model: Any, store: Sweeps) -> None:
         model.store = store
 
-    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+    def batches(self, task: Task[Any], model: Any, device: str = "cpu") -> Batches:
         """Return the same examples in every step, as features."""
         from zoray.step.batches import CachedFeatures, StoredFeatures
 
@@ -100,7 +100,7 @@ class Head(Trainable):
 class _PrivateHead(Head):
     """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return the scale of the features of fixed texts."""
         from zoray.model.weights.heads import choose_head
         from zoray.step.trainables.private_probe import public_scale
@@ -117,7 +117,7 @@ class _PrivateHead(Head):
         """Return the frozen model, with the probe as its head."""
         return model.cpu().merged()
 
-    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+    def batches(self, task: Task[Any], model: Any, device: str = "cpu") -> Batches:
         """Return secret samples, as features."""
         from zoray.step.batches import PrivateFeatures
 

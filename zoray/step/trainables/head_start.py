@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from safetensors.torch import load, save
@@ -39,7 +40,7 @@ def needs_probe(config: RunConfig, model: nn.Module) -> bool:
     return head_start(config) == "probe" and new_head(model) is not None
 
 
-def fit_head(config: RunConfig, model: nn.Module, task: Task, store: Sweeps) -> Tensors:
+def fit_head(config: RunConfig, model: nn.Module, task: Task[Any], store: Sweeps) -> Tensors:
     """Return the probe's tensors for the run's file. All processes of the store must call it, and divide the rows.
 
     Raises:

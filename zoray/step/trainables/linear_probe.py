@@ -239,7 +239,7 @@ def _helmert_contrasts(count: int) -> torch.Tensor:
 # The scale of the features
 
 
-def first_batches(model: nn.Module, task: Task) -> list[Batch]:
+def first_batches(model: nn.Module, task: Task[Any]) -> list[Batch]:
     """Return a few training examples on the model's device, the shortest in the last batch."""
     ids = task.longest_first(task.first(0, _EXAMPLES))
     device = head_of(model).weight.device
@@ -247,7 +247,7 @@ def first_batches(model: nn.Module, task: Task) -> list[Batch]:
 
 
 def words_and_prefix(
-    model: nn.Module, task: Task, batches: Sequence[Batch]
+    model: nn.Module, task: Task[Any], batches: Sequence[Batch]
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Return the head's row for each class, and the `common_prefix` of a language model's prompts."""
     if is_classifier(model):

@@ -39,7 +39,7 @@ _RARE = 0.25
 """Largest share of the ordinary rows that may look random, for that look to tell anything."""
 
 
-def make_token_file(config: TrainableKeys, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+def make_token_file(config: TrainableKeys, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
     """Return the file that lists the tokens to train, or empty if there are none.
 
     Raises:
@@ -74,14 +74,14 @@ def tokens_in(file: bytes) -> list[int]:
     return load(file)["tokens"].tolist() if file else []
 
 
-def warn_of_untrained(config: TrainableKeys, model: nn.Module, task: Task, advice: str) -> None:
+def warn_of_untrained(config: TrainableKeys, model: nn.Module, task: Task[Any], advice: str) -> None:
     """Name the data's untrained tokens in a run that does not train them."""
     if tokens := _untrained_tokens(config, model, task):
         text = "the model has not learned the tokens %s, and their rows are frozen. %s"
         _log.warning(text, _shown(tokens, task), advice)
 
 
-def _untrained_tokens(config: TrainableKeys, model: Any, task: Task) -> list[int]:
+def _untrained_tokens(config: TrainableKeys, model: Any, task: Task[Any]) -> list[int]:
     """Return the added tokens of the training data that have an untrained row in a frozen matrix."""
     weights = list(dict.fromkeys(layer.weight for layer in frozen_token_layers(model)))
     rows = min((shape_of(weight)[0] for weight in weights), default=0)
@@ -100,7 +100,7 @@ def _untrained_tokens(config: TrainableKeys, model: Any, task: Task) -> list[int
     return sorted(untrained)
 
 
-def _named_tokens(names: list[str], model: Any, task: Task) -> list[int]:
+def _named_tokens(names: list[str], model: Any, task: Task[Any]) -> list[int]:
     vocabulary = task.tokenizer.get_vocab()
     rows = shape_of(model.get_input_embeddings().weight)[0]
     if unknown := [repr(name) for name in names if vocabulary.get(name, rows) >= rows]:
@@ -110,7 +110,7 @@ def _named_tokens(names: list[str], model: Any, task: Task) -> list[int]:
     return sorted({vocabulary[name] for name in names})
 
 
-def _shown(tokens: list[int], task: Task) -> str:
+def _shown(tokens: list[int], task: Task[Any]) -> str:
     return shorten([repr(name) for name in task.tokenizer.convert_ids_to_tokens(tokens)])
 
 

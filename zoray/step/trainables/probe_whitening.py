@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from safetensors.torch import save
@@ -55,7 +56,7 @@ _ITERATIONS = 100
 """Limit of L-BFGS. On whitened features it needs a few dozen."""
 
 
-def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> bytes:
+def make_probe_file(model: nn.Module, task: Task[Any], batches: Sequence[Batch], store: Sweeps) -> bytes:
     """Return the safetensors file with the `probe_tensors`. With many classes, its `start` is the optimum of R."""
     tensors = probe_tensors(model, task, batches, store)
     classes = len(tensors["words"])
@@ -67,7 +68,9 @@ def make_probe_file(model: nn.Module, task: Task, batches: Sequence[Batch], stor
 
 
 @torch.no_grad()
-def probe_tensors(model: nn.Module, task: Task, batches: Sequence[Batch], store: Sweeps) -> dict[str, torch.Tensor]:
+def probe_tensors(
+    model: nn.Module, task: Task[Any], batches: Sequence[Batch], store: Sweeps
+) -> dict[str, torch.Tensor]:
     """Return the buffers of a `LinearProbe` that learns from these batches. The store's processes divide them.
 
     Raises:

@@ -73,7 +73,7 @@ class Scales(Trainable):
         what = f"`trainable: scales` trains the scales of 4-bit weights, and {self._keys.model} {fault}."
         return ModelError(what, where="trainable", advice=advice)
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return no file, and name the tokens of the data that the frozen embeddings have not learned."""
         from zoray.step.trainables.new_tokens import warn_of_untrained
 

@@ -37,7 +37,7 @@ class Subspace(Trainable):
         """Freeze everything. The adapters come with `attach`, when there are data."""
         return model.requires_grad_(False)
 
-    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task[Any]) -> bytes:
         """Return the bases U and V.
 
         Raises:

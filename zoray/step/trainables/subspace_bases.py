@@ -70,7 +70,7 @@ TOKENS_PER_LAYER = 512
 
 
 @torch.no_grad()
-def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> Bases:
+def find_bases(model: Any, task: Task[Any], settings: SubspaceConfig, seed: int) -> Bases:
     """Return the scaled bases for a frozen model.
 
     Raises:
@@ -104,7 +104,7 @@ def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> B
     return {key: basis.contiguous() for key, basis in bases.items()}
 
 
-def count_basis_examples(task: Task, settings: SubspaceConfig) -> int:
+def count_basis_examples(task: Task[Any], settings: SubspaceConfig) -> int:
     """Return how many examples the bases come from: 64, or up to 512 with `bases: gradient` and short targets."""
     if settings.bases != "gradient" or not task.settings.has_targets:
         return _MIN_EXAMPLES
@@ -116,13 +116,13 @@ def count_basis_examples(task: Task, settings: SubspaceConfig) -> int:
     return max(_MIN_EXAMPLES, count - count % _BATCH_SIZE)
 
 
-def _batches(model: Any, task: Task, ids: Any) -> list[WeightedBatch]:
+def _batches(model: Any, task: Task[Any], ids: Any) -> list[WeightedBatch]:
     """Return the examples on the model's device."""
     batches = task.gradient_batches(model, ids, _BATCH_SIZE)
     return [(moved(batch, model.device), weights) for batch, weights in batches]
 
 
-def _add_examples_with_gradient(examples: list[WeightedBatch], model: Any, task: Task, count: int) -> None:
+def _add_examples_with_gradient(examples: list[WeightedBatch], model: Any, task: Task[Any], count: int) -> None:
     """Sample until a quarter of `count` examples have a gradient. Where rewards are rare, most have a weight of 0."""
     for _ in range(_MAX_EXTRA_ROUNDS):
         with_gradient = sum(len(weights) for _, weights in examples if weights.any())
@@ -167,7 +167,12 @@ def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:
 
 
 def record_tokens(
-    loss: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[WeightedBatch], *, backward: bool
+    loss: ModelLoss,
+    task: Task[Any],
+    layers: Mapping[str, nn.Module],
+    examples: Sequence[WeightedBatch],
+    *,
+    backward: bool,
 ) -> dict[str, torch.Tensor]:
     """Return each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
 
@@ -250,7 +255,7 @@ class Candidates(NamedTuple):
 
 def _find_candidates(
     loss: ModelLoss,
-    task: Task,
+    task: Task[Any],
     layers: Mapping[str, nn.Module],
     examples: Sequence[WeightedBatch],
     settings: SubspaceConfig,
@@ -353,7 +358,7 @@ def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[s
     return ranks
 
 
-def typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
+def typical_slope(loss: ModelLoss, task: Task[Any], bases: Bases, examples: Sequence[WeightedBatch]) -> float:
     """Return the RMS slope along random signs of a token's loss, or with rewards of a whole completion's."""
     add_subspaces(loss.model, bases)
     matrices = [adapter.R.weight for adapter in subspaces_of(loss.model).values()]

@@ -31,7 +31,8 @@ def test_examples_and_forwards_are_told_apart(tmp_path, plan, distinct, forwards
     assert facts["batch"].startswith(f"{distinct} ") and f" {distinct // 2} examples/s" in facts["batch"]
     assert facts.get("forwards", "0 ").startswith(f"{forwards:,} ")
     assert journal.exporter.registry.get_sample_value("zoray_step_examples", {"run": "r"}) == plan.examples
-    assert journal.exporter.registry.get_sample_value("zoray_examples_per_second", {"run": "r"}) == distinct / 2
+    speed = journal.exporter.registry.get_sample_value("zoray_examples_per_second", {"run": "r"})
+    assert speed == pytest.approx(distinct / 2, rel=1e-3)  # a row has four digits
 
 
 @pytest.mark.parametrize("metric", [LOSS, REWARD])

@@ -15,17 +15,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from zoray.model.forward.self_check.trials import is_hardware_error
 from zoray.shards.sweeps import Sweeps
 
-_T = TypeVar("_T")
-
 Forwards = Sequence[Callable[[], Any]]
-Question = Generator[Forwards, list[Any], _T]
+type Question[T] = Generator[Forwards, list[Any], T]
 
 
 @torch.no_grad()
@@ -60,7 +58,7 @@ def on_all_shards(memory: Sweeps, holds: object) -> bool:
     return not memory.total(int(not holds))
 
 
-def result_or_error(forward: Callable[[], _T]) -> _T | Exception:
+def result_or_error[T](forward: Callable[[], T]) -> T | Exception:
     """Return a forward's result, or its error if that says something about the model."""
     try:
         return forward()

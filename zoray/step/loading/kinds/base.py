@@ -41,7 +41,7 @@ class MemoryKind(ABC):
 
     # Checks
 
-    def check_model(self, model: Any) -> None:  # noqa: B027 (it is optional)
+    def check_model(self, model: Any) -> None:
         """Raise `ConfigError` or `ModelError` if the structure of a `meta_model` rules this kind out."""
 
     # Loading, in this order. With shards, all processes call each method, after `join_process_group`.
@@ -79,7 +79,7 @@ class MemoryKind(ABC):
 
         nn.Module.to(model, self.config.device)  # transformers' own `to` refuses some quantized models
 
-    def complete(self, model: nn.Module) -> None:  # noqa: B027 (it is optional)
+    def complete(self, model: nn.Module) -> None:
         """Give a loaded model the modules that it lacks, before it gets adapters."""
 
     @abstractmethod
