@@ -10,14 +10,14 @@ import pytest
 from pydantic import ValidationError
 
 import zoray
-from tests.compatibility.stored import HERE, runnable
+from tests.compatibility.stored import HERE
 from zoray.user_code.functions import copied
 from zoray.user_code.moved import Unpickler
 from zoray.user_code.pickles import STUB, read_stub, stub_path
 
 pytestmark = pytest.mark.slow
 
-(RUN,) = runnable(["v9-python", "v10-python"])
+RUN = "v10-python"
 CODE = next(HERE.glob(f"*/{RUN}/inputs/code-*"))
 ENTRIES = read_stub(stub_path(CODE, STUB))
 

@@ -7,19 +7,27 @@ it holds a script's `TaskSection` with the keys and the validators that its base
 from __future__ import annotations
 
 import pickle
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 _PACKAGES = ("zoray", "actors", "launch")
 
-_ROOT = Path(str(import_module("zoray").__file__)).parents[1]
+_PUBLIC = ("zoray", "zoray.rewards", "zoray.errors", "zoray.spsa.update.exact")
+"""The modules whose names the manual offers. The last one is `zoray.exact`."""
+
+_PRIVATE_HOMES = {
+    "check_paths": "zoray.schema.section",
+    "copied": "zoray.user_code.functions",
+    "from_environment": "zoray.user_code.secret_references",
+    "invalid": "zoray.schema.section",
+    "syntax_error": "zoray.schema.prompt",
+}
+"""What Zoray itself puts into pickles, and has moved: the calls that restore code, and the validators of a task."""
 
 
 class Unpickler(pickle.Unpickler):
@@ -34,7 +42,7 @@ class Unpickler(pickle.Unpickler):
         try:
             return super().find_class(module, name)
         except (ImportError, AttributeError):
-            home = _home_of(module, name.partition(".")[0]) if _is_ours(module) else None
+            home = _home_of(name.partition(".")[0]) if _is_ours(module) else None
             if home is None:
                 raise
             return super().find_class(home, name)
@@ -76,13 +84,7 @@ def _is_ours(module: str) -> bool:
     return module.partition(".")[0] in _PACKAGES
 
 
-def _home_of(module: str, name: str) -> str | None:
-    """Return the module that offers a public name, or else the one that defines it. Its file's name breaks a tie."""
-    for public in ("zoray", "zoray.rewards"):
-        if name in dir(import_module(public)):
-            return public
-    definition = re.compile(rf"^(class|def) {re.escape(name)}\b", re.MULTILINE)
-    files = (file for package in _PACKAGES for file in (_ROOT / package).rglob("*.py"))
-    homes = [file for file in files if definition.search(file.read_text("utf-8"))]
-    homes = [file for file in homes if file.stem == module.rpartition(".")[2]] or homes
-    return ".".join(homes[0].relative_to(_ROOT).with_suffix("").parts) if len(homes) == 1 else None
+def _home_of(name: str) -> str | None:
+    """Return the module that has a name today."""
+    public = (module for module in _PUBLIC if name in dir(import_module(module)))
+    return _PRIVATE_HOMES.get(name) or next(public, None)
