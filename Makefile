@@ -85,12 +85,10 @@ release-pods:
 OTHER_RAY = tests/cluster/test_ray_version.py -k "not needs_no_private_part"
 
 lowest: LOWEST = .venv/lowest/bin/python -m pytest $(PYTEST_OPTIONS)
-lowest: ## the oldest Python and versions that pyproject.toml allows, and the runs that this Python has pickled
+lowest: ## the oldest Python and versions that pyproject.toml allows
 	.ci/lowest
 	$(LOWEST) $(OTHER_RAY)
-	@# A pickle may need libraries that are as new as those of its writer.
-	.venv/lowest/bin/pip install --quiet --no-compile --upgrade pydantic
-	$(LOWEST) tests/compatibility -k "test_pickles or python"
+	$(LOWEST) tests/unit/launch/program/test_sources.py
 
 newest: export TORCH_EXTENSIONS_DIR = $(CURDIR)/.venv/newest/torch_extensions
 newest: TIED_TO_LIBRARIES = adamw export families kernel pipeline quantization quantized sharded shared_prefix verify

@@ -6,6 +6,7 @@ never makes the coordinator wait for a bucket.
 
 from __future__ import annotations
 
+import json
 import math
 import sys
 from collections.abc import Collection, Mapping
@@ -135,7 +136,8 @@ def forget_replaced(folder: RunFolder, step: int, config: RunConfig, given: Coll
 
 
 def _replaced(folder: RunFolder, config: RunConfig, given: Collection[str]) -> set[str]:
-    own = folder.config()
+    # The stored classes may be bytecode of another Python, which the resume gives again.
+    own = folder.config([f"task.functions_dir={json.dumps(config.task.functions_dir)}"])
     return {key for key in _KEYS if key in given or getattr(config, key) != getattr(own, key)}
 
 

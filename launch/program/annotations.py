@@ -17,9 +17,10 @@ def with_class_annotations(owner: type, reduced: Any) -> Any:
         annotations = inspect.get_annotations(owner)
     except NameError:
         annotations = _as_texts(owner)
+    attributes, _ = reduced[2]
+    for name in ("__annotations_cache__", "__annotate_func__", "__classdictcell__"):
+        attributes.pop(name, None)
     if annotations:
-        attributes, _ = reduced[2]
-        attributes.pop("__annotations_cache__", None)
         attributes["__annotations__"] = annotations
     return reduced
 

@@ -24,7 +24,7 @@ from zoray.step.recipe import LOSS_CLASSES, OPTIMIZER_CLASSES
 from zoray.system.deleting import Proof, remove_file
 from zoray.user_code.copies import imported_files, imports_of
 from zoray.user_code.functions import has_module
-from zoray.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
+from zoray.user_code.pickles import STUB, Entry, file_name, read_stub, stub_path, write_stub
 from zoray.user_code.restored import Original, is_plain
 from zoray.user_code.second_import import repeated_calls
 
@@ -192,7 +192,7 @@ def _warn_of_imports(folder: Path, originals: Mapping[str, Original]) -> None:
 
 def _entry(pickled: Pickled, value: object = None) -> Entry:
     file = file_name(pickled.content)
-    entry = Entry(file=file, python=PYTHON, versions=pickled.versions, imports=pickled.imports)
+    entry = Entry(file=file, python=pickled.python, versions=pickled.versions, imports=pickled.imports)
     if isinstance(value, type) and issubclass(value, TaskSection):
         entry["metric"] = (value.metric.name, value.metric.sign)
     return entry

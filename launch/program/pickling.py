@@ -7,6 +7,7 @@ pickle then gives each variable that is in use the value that it has now, also i
 from __future__ import annotations
 
 import ast
+import dataclasses
 import enum
 import functools
 import io
@@ -28,9 +29,11 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from launch.program.annotations import evaluate_annotations, readable_annotations, with_class_annotations
+from launch.program.sources import bytecode_of, source_of, without_generated_methods
 from zoray.errors import ConfigError, reason
 from zoray.user_code.functions import copied, folder_of_own
 from zoray.user_code.pickles import STUB
+from zoray.user_code.portable import PYTHON, load_code
 from zoray.user_code.secret_references import with_references
 from zoray.user_code.variables import instructions
 
@@ -47,6 +50,7 @@ class Pickled(NamedTuple):
     """A pickle, and what it needs.
 
     Attributes:
+        python: The only Python that can load it, or nothing if it has the source of all its functions.
         versions: Versions of the libraries that it refers to.
         imports: The program's own modules that it refers to, or that its functions import when they run.
         restores: Those of them in which it sets variables.
@@ -55,6 +59,7 @@ class Pickled(NamedTuple):
     """
 
     content: bytes
+    python: str
     versions: dict[str, str]
     imports: list[str]
     restores: set[str]
@@ -96,6 +101,7 @@ def pickle_objects(objects: Mapping[str, object], keys: Mapping[str, str]) -> Pi
     versions = {name: str(getattr(sys.modules.get(name), "__version__", "")) for name in sorted(libraries)}
     return Pickled(
         with_references(content),
+        PYTHON if uses.lacks_source else "",
         {name: version for name, version in versions.items() if version and name not in sys.stdlib_module_names},
         sorted(own),
         uses.restores,
@@ -137,6 +143,8 @@ class _Uses:
         self.classes: dict[type, None] = {}
         self.restores: set[str] = set()
         self.left_out: list[str] = []
+        self.lacks_source = False
+        self.source_of = functools.cache(source_of)
         self.is_own = functools.cache(lambda name: name in sys.modules and own_folder(name) is not None)
         self._variables: dict[tuple[str, str], None] = {}
         self._picklable: dict[int, tuple[object, bool]] = {}
@@ -263,6 +271,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return type(value), (value.func,), {"attrname": value.attrname}
         if isinstance(value, typing.ForwardRef):  # it may have all variables of its module
             return typing.ForwardRef, (value.__forward_arg__,)
+        if value is dataclasses.MISSING:  # a copy would count as a default
+            return resolve_name, ("dataclasses:MISSING",)
+        if isinstance(value, CodeType):
+            if source := uses.source_of(value):
+                return load_code, (PYTHON, bytecode_of(value), source)
+            uses.lacks_source = True
         if isinstance(value, ModuleType):
             uses.modules.add(value.__name__)
             if uses.is_own(value.__name__):
@@ -288,14 +302,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             arguments = (value.__wrapped__, value.cache_parameters())
             return (lambda function, parameters: functools.lru_cache(**parameters)(function)), arguments
         if is_own and isinstance(value, type):
-            return with_class_annotations(value, cloudpickle.cloudpickle._dynamic_class_reduce(value))
+            return _portable_class(value, cloudpickle.cloudpickle._dynamic_class_reduce(value))
         reduced = self._dynamic_function_reduce(value) if is_own else super().reducer_override(value)
         if reduced is NotImplemented:
             uses.modules.add(module)
         elif isinstance(value, FunctionType):
             return self._with_globals(value, reduced)
         elif len(reduced) > 2:  # a class with its attributes, and not a built-in one
-            return with_class_annotations(value, reduced)
+            return _portable_class(value, reduced)
         return reduced
 
     def _dynamic_function_reduce(self, function: FunctionType) -> Any:
@@ -329,6 +343,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return False
         module = value.__name__ if isinstance(value, ModuleType) else value.__module__
         return module != "__main__" and not self._uses.is_own(module)
+
+
+def _portable_class(owner: type, reduced: Any) -> Any:
+    return without_generated_methods(owner, with_class_annotations(owner, reduced))
 
 
 def _is_special(name: str) -> bool:

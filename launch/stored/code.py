@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -11,9 +12,10 @@ from zoray.ledger.evaluation import LOSS, Metric
 from zoray.ledger.store.base import CONFIG
 from zoray.run.folder import RunFolder
 from zoray.schema.engines import ENGINES
-from zoray.system.files import StoreError, local_copy
+from zoray.system.files import StoreError, is_uri, local_copy
 from zoray.user_code.functions import NeedsCode, without_code
-from zoray.user_code.pickles import STUB, Entry, read_stub, stub_path
+from zoray.user_code.pickles import STUB, Entry, is_loadable, read_stub, stub_path
+from zoray.user_code.portable import PYTHON
 
 if TYPE_CHECKING:
     from zoray.schema import RunConfig
@@ -33,8 +35,11 @@ class Outline(NamedTuple):
 
 
 def stored_keys(folder: RunFolder) -> dict[str, Any]:
-    """Return the keys of a run's config.yaml, unchecked."""
-    with folder.document() as (document, _):
+    """Return the keys of a run's config.yaml, unchecked. The folder of its code does not depend on the caller's."""
+    with folder.document() as (document, start):
+        task = document.data.get("task")
+        if isinstance(task, dict) and isinstance(code := task.get("functions_dir"), str) and not is_uri(code):
+            task["functions_dir"] = str(start / os.path.expanduser(code))
         return document.data
 
 
@@ -113,6 +118,33 @@ def replaying(run: str, output_dir: str, trust: bool, salvages: bool = False) ->
         yield
     finally:
         del LOSSES[keys["loss"]], LOSS_CLASSES[keys["loss"]]
+
+
+def unloadable_code(folder: RunFolder) -> dict[str, Any]:
+    """Return the keys with functions or classes that are stored as bytecode of another Python, and their values."""
+    keys = stored_keys(folder)
+    task = keys["task"] if isinstance(keys.get("task"), dict) else {}
+    flat = keys | {f"task.{name}": value for name, value in task.items()}
+
+    def is_unloadable(value: Any) -> bool:
+        entries = (_entry(name, task) for name in (value if isinstance(value, list) else [value]))
+        return not all(map(is_loadable, filter(None, entries)))
+
+    return {key: value for key, value in flat.items() if is_unloadable(value)}
+
+
+def refusal_of(folder: RunFolder, unloadable: Mapping[str, Any]) -> ConfigError:
+    """Return the error for `unloadable_code`, with the call that gives it again."""
+
+    def spelled(value: Any) -> str:
+        return f"[{', '.join(map(spelled, value))}]" if isinstance(value, list) else str(value).rpartition(":")[2]
+
+    of_task = [f"{key[5:]!r}: {spelled(value)}" for key, value in unloadable.items() if key.startswith("task.")]
+    arguments = [f"{key}={spelled(value)}" for key, value in unloadable.items() if not key.startswith("task.")]
+    arguments += [f"task={{{', '.join(of_task)}}}"] if of_task else []
+    what = f"The run has stored {', '.join(unloadable)} as bytecode of another Python, which {PYTHON} cannot run."
+    call = f"zoray.open({folder.address!r}).resume({', '.join(arguments)})"
+    return ConfigError(what, where=folder.store.locate(CONFIG), advice=f"give the same code again, with {call}")
 
 
 def _entry(name: object, task: object) -> Entry | None:

@@ -6,6 +6,7 @@ import math
 from contextlib import suppress
 
 from actors.storage.scaling import scaled
+from launch.stored.code import refusal_of, unloadable_code
 from zoray.errors import ConfigError, RunError
 from zoray.run.folder import RunFolder
 from zoray.run_file.load import as_advised
@@ -32,31 +33,46 @@ def resumed_config(folder: RunFolder, overrides: list[str]) -> RunConfig:
     """
     if {text.partition("=")[0].strip() for text in overrides if text.startswith("memory")} == {_LIMIT}:
         overrides = [f"memory={_scaled_memory(folder)}", *overrides]  # a limit does not undo `zoray scale --memory`
+    begun = begun_config(folder, overrides)
     try:
         config = folder.config(overrides)
     except ConfigError:
         # The error would advise our name for another trainer's key, only for the next resume to refuse that.
         with suppress(ConfigError), folder.document() as stored:
-            _refuse_change(folder, as_advised(*stored, overrides))
+            _refuse_change(folder, begun, as_advised(*stored, overrides))
         raise
-    _refuse_change(folder, config)
+    _refuse_change(folder, begun, config)
     return config
 
 
-def _refuse_change(folder: RunFolder, config: RunConfig) -> None:
-    for key, old, new in changed(folder.config(), config):
+def begun_config(folder: RunFolder, overrides: list[str]) -> RunConfig:
+    """Return a run's stored configuration. Code that this Python cannot load is replaced by that of the overrides.
+
+    Raises:
+        ConfigError: They do not give all of it again.
+    """
+    unloadable = unloadable_code(folder)
+    if not unloadable:
+        return folder.config()
+    given = {text.partition("=")[0].strip(): text for text in overrides}
+    if not unloadable.keys() <= given.keys():
+        raise refusal_of(folder, unloadable)
+    return folder.config([text for key, text in given.items() if key in (*unloadable, "task.functions_dir")])
+
+
+def _refuse_change(folder: RunFolder, begun: RunConfig, config: RunConfig) -> None:
+    for key, old, new in changed(begun, config):
         what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
-        advice = f"resume without it. {keeping_advice(folder, key, config)}"
+        advice = f"resume without it. {keeping_advice(folder, begun, key, config)}"
         raise RunError(what, where=f"{folder.address}/config.yaml, {key}", advice=advice) from None
 
 
-def keeping_advice(folder: RunFolder, key: str, wanted: RunConfig, in_file: bool = False) -> str:
+def keeping_advice(folder: RunFolder, begun: RunConfig, key: str, wanted: RunConfig, in_file: bool = False) -> str:
     """Return how to get the effect of a refused change of a key without losing the committed steps.
 
     Args:
         in_file: Whether a run file continues the run, and not `zoray resume`.
     """
-    begun = folder.config()
     anew = f"`zoray export {folder.reference} --to DIR`, and start a new run with model=DIR"
     if key in ("max_steps", "num_train_epochs"):
         rule = "max_steps can change only with lr_scheduler_type: constant and a warmup in steps"

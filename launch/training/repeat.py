@@ -139,7 +139,7 @@ def _as_begun(folder: RunFolder, config: RunConfig, path: str, file: RunFile) ->
         raise RunError(
             f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
             where=f"{path}, {key}",
-            advice=f"{advice}. {keeping_advice(folder, key, config, in_file=True)}",
+            advice=f"{advice}. {keeping_advice(folder, begun, key, config, in_file=True)}",
         )
     return config
 

@@ -30,7 +30,7 @@ from launch.stored.summary import remove_start_error, stored_status
 from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
 from launch.terminal.view import exchanged
-from launch.training.changes import resumed_config
+from launch.training.changes import begun_config, resumed_config
 from launch.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch.watching.distant import publishing_page
 from launch.watching.status import show_end
@@ -189,7 +189,7 @@ def resume(
     folder = in_job.find_run(run, output_dir)
     config = resumed_config(folder, overrides)
     given = {override.partition("=")[0].partition(".")[0].strip() for override in overrides}
-    config = with_kept_adapter(folder, config, folder.config())
+    config = with_kept_adapter(folder, config, begun_config(folder, overrides))
     continue_run(folder, config, break_lock, repair, given, host)
 
 

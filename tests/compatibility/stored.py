@@ -43,7 +43,7 @@ KEYS = {"v3-private": "key", "v9-private": "v9-key"}
 """The folder of each private run's key."""
 
 PICKLED_BY = {"v4-python": (3, 11), "v9-python": (3, 11), "v10-python": (3, 14)}
-"""The Python that can run the bytecode of each run of `zoray.train`. `make lowest` has the older one."""
+"""The Python that can run the bytecode of each run of `zoray.train`."""
 
 
 def runnable(names):

@@ -1,8 +1,10 @@
 """Each stored run opens whole: status, verify, export, evaluate and resume. `stored.py` describes the runs."""
 
 import hashlib
+import inspect
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -13,11 +15,13 @@ from launch.results.compact import compact
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.results.stored import open_run
+from launch.stored.code import unloadable_code
 from launch.stored.summary import stored_status
 from launch.training.train import resume
-from tests.compatibility.stored import HERE, KEYS, PICKLED_BY, RUNS, exported, longer, runnable, tensors, verified
+from tests.compatibility.stored import HERE, KEYS, RUNS, exported, longer, runnable, tensors, verified
 from tests.support.commands import ZORAY
 from tests.support.local_run import LocalRun
+from tests.support.reward_functions import variety
 from tests.support.without_ray import without_ray
 from zoray.errors import ConfigError
 from zoray.run.folder import RunFolder
@@ -164,10 +168,22 @@ def test_a_stored_run_resumes_on_ray(runs, name, shared_ray, capsys):
     assert_resumed(runs / name, capsys)
 
 
-def test_a_run_of_another_python_names_it_and_keeps_its_steps(runs):
-    name = next(name for name in WITH_CLASSES if not runnable([name]))
+@pytest.mark.parametrize("name", ["v4-python", "v9-python"])
+def test_a_run_of_another_python_resumes_with_the_call_that_its_refusal_shows(runs, name, shared_ray, capsys):
     ledger = (runs / name / "ledger/commits.bin").read_bytes()
     with without_ray(), pytest.raises(ConfigError) as raised:
         resume(str(runs / name), [longer(name)])
-    assert "{}.{}".format(*PICKLED_BY[name]) in raised.value.advice
     assert (runs / name / "ledger/commits.bin").read_bytes() == ledger
+    call = re.search(r"zoray\.open.*(?=\))", raised.value.advice)[0]
+    definitions = (runs / "program/train.py").read_text().partition("zoray.train(")[0]
+    others = f"from parts import PerExample\n{inspect.getsource(variety)}".replace("Sequence", "list")
+    (runs / "program/again.py").write_text(f"{definitions}{others}{call}, {longer(name)})\n")
+    done = subprocess.run([sys.executable, runs / "program/again.py"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert_resumed(runs / name, capsys)
+    assert not unloadable_code(RunFolder(runs / name))
+
+
+def test_a_pickle_at_a_relative_path_needs_trust_too(runs):
+    with pytest.raises(ConfigError, match="pickled:Scaled"):
+        export("v10-python", str(runs / "export"), None, True, str(runs))

@@ -26,10 +26,8 @@ from typing import Any, NotRequired, TypedDict
 
 from zoray.errors import ConfigError, reason
 from zoray.user_code.moved import Unpickler
+from zoray.user_code.portable import PYTHON
 from zoray.user_code.secret_references import MissingSecretError
-
-PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-"""What decides whether pickled bytecode can run."""
 
 STUB = "pickled"
 """The module of objects that have none of their own, such as lambdas and all that a script or a notebook defines.
@@ -54,7 +52,7 @@ class Entry(TypedDict):
 
     Attributes:
         file: Name of the pickle.
-        python: The writer's `PYTHON`.
+        python: The only `PYTHON` that can load it, or nothing if it has the source of all its functions.
         versions: Versions of cloudpickle, and of the libraries that the pickle refers to.
         imports: Modules beside the stub that the pickle refers to, or that its code imports when it runs.
         metric: For the class of a task, the name and the sign of its metric.
@@ -107,6 +105,11 @@ def files_of(entry: Entry) -> list[str]:
     return [entry["file"], *([entry["originals"]] if "originals" in entry else [])]
 
 
+def is_loadable(entry: Entry) -> bool:
+    """Return whether this Python can load an entry's pickle."""
+    return entry["python"] in ("", PYTHON)
+
+
 def is_stub(module: ModuleType) -> bool:
     """Return whether an imported module is a stub."""
     return _VARIABLE in vars(module)
@@ -145,9 +148,10 @@ def loading(folder: str, entries: Sequence[Entry], name: str) -> Iterator[None]:
 
 def _objects(folder: str, entry: Entry, name: str) -> dict[str, Any]:
     path = Path(folder, entry["file"])
-    if entry["python"] != PYTHON:
-        what = f"{name} was stored by {entry['python']}, and cannot run on {PYTHON}."
-        raise ConfigError(what, where=str(path), advice=f"use {entry['python']} on every machine of this run")
+    if not is_loadable(entry):
+        what = f"{name} was stored as bytecode of {entry['python']}, and cannot run on {PYTHON}."
+        advice = f"give the run its functions again, with zoray.open(NAME).resume(...), or use {entry['python']}"
+        raise ConfigError(what, where=str(path), advice=advice)
     try:
         return _load(path)[0]
     except MissingSecretError:

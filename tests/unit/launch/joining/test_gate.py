@@ -31,7 +31,8 @@ from zoray.schema.tasks import TASKS
 from zoray.system import file_clients, files
 from zoray.system.deleting import Proof
 from zoray.system.files import cache_root
-from zoray.user_code.pickles import PYTHON, write_stub
+from zoray.user_code.pickles import write_stub
+from zoray.user_code.portable import PYTHON
 
 SITES = {"sites": {"north": None}}
 SITE = Site(name="north", train=["/site/rows.csv"])

@@ -274,9 +274,9 @@ def test_a_model_in_memory_is_refused():
         zoray.train(model=lambda: None)
 
 
-def test_a_pickle_that_is_damaged_or_of_another_python_is_refused(monkeypatch):
-    task = config_of(task={"prompts": ROWS, "reward": lambda: 0}).task
-    with monkeypatch.context() as patch, pytest.raises(ConfigError, match=f"stored by {pickles.PYTHON}"):
+def test_a_pickle_that_is_damaged_or_has_only_bytecode_of_another_python_is_refused(monkeypatch):
+    task = config_of(task={"prompts": ROWS, "reward": eval("lambda: 0")}).task
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match=f"bytecode of {pickles.PYTHON}"):
         patch.setattr(pickles, "PYTHON", "cpython 4.0")
         import_function(task.reward, "task.reward", task.functions_dir)
     (file,) = Path(task.functions_dir).glob("*.pickle")
