@@ -109,9 +109,9 @@ def counted_tokens(tally):
 
     def counted(decoder, stretch):
         before = tally.copy()
-        replays = decoder._graphs.replays
+        replays = decoder.graphs.replays
         go_on(decoder, stretch)
-        tokens.append({"waits": 0, "is replayed": decoder._graphs.replays > replays} | dict(tally - before))
+        tokens.append({"waits": 0, "is replayed": decoder.graphs.replays > replays} | dict(tally - before))
 
     with patch.object(PackedDecoder, "_continue", counted):
         yield tokens
@@ -259,6 +259,7 @@ def failing_kernel(function):
 PLANTED = {
     "eager": [eagerly],
     "forgotten-tensors": [forgotten_tensors],
+    "no-room-for-all": [partial(patch, "zoray.shards.zero3._SHARE_FOR_WHOLE", 0)],
     "no-room-in-one-shard": [no_room_in_one_shard],
     "failing-attention": [partial(failing_kernel, "torch.ops.torch_attn._varlen_attn_backward")],
     "failing-activation": [partial(failing_kernel, "liger_kernel.ops.swiglu.swiglu_backward")],

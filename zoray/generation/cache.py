@@ -6,12 +6,13 @@ for it, and each begins a page of its own behind them. With pages of 4 slots:
     a b c d e f     slots 4 5 6 7 8 9
     a b x y         slots 4 5 12 13
 
-Page 0 takes what rows of padding write. The cache is as large as its rows have needed. Only when it grows do its
-tensors get other addresses, and CUDA graphs must then be captured again.
+Page 0 takes what rows of padding write. The cache has a fixed size, so its tensors never move, as CUDA graphs need.
+Rows get the lowest free pages, and a CPU pays only for the pages that have been used.
 """
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -30,56 +31,39 @@ class Cache:
     """The keys and values of one model.
 
     Attributes:
+        pages: The number of pages, with that for padding.
         is_fused: Whether a GPU's fused attention reads them.
         layers: The keys and the values of each layer that has run: (pages, heads, PAGE, features), or with fused
             attention (slots, heads, features).
         is_written: Whether a forward has filled each slot.
-        pages: The number of pages that the tensors have. `extended` may promise more, until `grow` is called.
-        version: An object that is replaced whenever the tensors' addresses change.
     """
 
-    def __init__(self, model: Any, device: torch.device) -> None:
+    def __init__(self, model: Any, device: torch.device, pages: int) -> None:
+        self.pages = pages
         self.device = device
         self.is_fused = device.type == "cuda" and _has_fused_attention(model, device)
         self.layers: list[list[torch.Tensor]] = []
-        self.is_written = np.zeros(PAGE, bool)
-        self.pages = 1
-        self.version = object()
-        self._users = np.ones(1, np.int64)
+        self.is_written = np.zeros(pages * PAGE, bool)
+        self._users = np.zeros(pages, np.int64)
+        self._users[0] = 1
+        self._cleared = 1
 
     @property
     def used_pages(self) -> int:
         return int(np.count_nonzero(self._users))
 
     @property
-    def needs_to_grow(self) -> bool:
-        return len(self._users) > self.pages
-
-    @property
     def nbytes(self) -> int:
         return sum(tensor.nbytes for layer in self.layers for tensor in layer)
-
-    def grow(self, pages: int = 0) -> None:
-        """Have at least this number of pages, and all that rows were given. One tensor at a time is copied."""
-        pages = max(pages, len(self._users))
-        if pages <= self.pages:
-            return
-        for layer in self.layers:
-            for number, old in enumerate(layer):
-                layer[number] = old.new_zeros(len(old) // self.pages * pages, *old.shape[1:])
-                layer[number][: len(old)] = old
-        self.pages = pages
-        self.version = object()
 
     def extended(self, slots: Slots, length: int) -> Slots:
         """Return a row's slots with enough further pages for this number of tokens."""
         count = missing_pages(slots, length)
         if not count:
             return slots
-        if (added := self.used_pages + count - len(self._users)) > 0:
-            self._users = np.pad(self._users, (0, added))
-            self.is_written = np.pad(self.is_written, (0, added * PAGE))
         pages = np.flatnonzero(self._users == 0)[:count]
+        assert len(pages) == count, "the cache is full"
+        self._clear(int(pages[-1]) + 1)
         self._users[pages] = 1
         new = (pages[:, None] * PAGE + np.arange(PAGE)).ravel()
         self.is_written[new] = False
@@ -122,12 +106,26 @@ class Cache:
     def _allocate(self, like: torch.Tensor) -> torch.Tensor:
         _, heads, _, features = like.shape
         shape = (self.pages * PAGE, heads, features) if self.is_fused else (self.pages, heads, PAGE, features)
-        return like.new_zeros(shape)
+        tensor = like.new_empty(shape)
+        tensor[: PAGE if self.is_fused else self._cleared].zero_()
+        return tensor
+
+    def _clear(self, pages: int) -> None:
+        """Fill this many first pages with zeros, unless that has been done. Only `PagedAttention` reads whole pages."""
+        if pages > self._cleared and not self.is_fused:
+            for tensor in chain.from_iterable(self.layers):
+                tensor[self._cleared : pages].zero_()
+            self._cleared = pages
 
 
 def missing_pages(slots: Slots, length: int) -> int:
     """Return the number of pages that a row lacks for this number of tokens."""
     return max(0, -((len(slots) - length) // PAGE))
+
+
+def pages_for(rows: int, length: int) -> int:
+    """Return the size of a cache for rows of up to this length. Behind a shared prefix, each begins a new page."""
+    return 1 + rows * (-(-length // PAGE) + 1)
 
 
 def token_bytes(model: Any, device: torch.device) -> int:

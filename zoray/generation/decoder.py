@@ -12,8 +12,9 @@ import torch
 from zoray.generation import PAGE
 from zoray.generation.cache import Cache, token_bytes
 from zoray.generation.completion import Generation
-from zoray.generation.packed import Limits, PackedDecoder
+from zoray.generation.packed import STRETCH, Limits, PackedDecoder
 from zoray.generation.padded import TURN_TOKENS, Padded, PaddedDecoder
+from zoray.model.gpu_path import token_graphs
 from zoray.shards.sweeps import Sweeps
 from zoray.system.devices import free_bytes
 from zoray.system.graphs import Graphs
@@ -24,6 +25,9 @@ _ON_GPU = Limits(rows=256, prompt_tokens=4096)
 _MEMORY_SHARE = 1 / 3
 """Share of the free memory that the cache may take."""
 
+_MOST_TOKENS = 2**20
+"""Size of the cache of a small model, for which that share would be far too much."""
+
 
 class Host(Protocol):
     """A model, and where it runs.
@@ -32,7 +36,8 @@ class Host(Protocol):
         processes: Those that run each forward together, on the same rows.
         context: The most tokens that the model reads.
         sample: Tokens of any text, with which the model is tried.
-        is_resident: Whether all weights stay at their addresses, as a CUDA graph needs.
+        is_whole: Whether this process has all weights on its device.
+        most_tokens: The most tokens that all rows may have at a time, if that is known.
     """
 
     model: Any
@@ -40,7 +45,8 @@ class Host(Protocol):
     processes: Sweeps
     context: int
     sample: list[int]
-    is_resident: bool
+    is_whole: bool
+    most_tokens: float
 
     @property
     def packed_length(self) -> float:
@@ -70,13 +76,14 @@ class Decoder:
         self._packed = None
         self._steps = 0
         self.graphs = Graphs(work="tokens")
+        self._limits = Limits(length=0)
         if not needs_transformers and host.packed_length:
-            cache = Cache(host.model, host.device)
-            pages = _MEMORY_SHARE * free_bytes(host.device) / max(1, PAGE * token_bytes(host.model, host.device))
-            limits = _ON_CPU if host.device.type == "cpu" else _ON_GPU
-            limits = limits._replace(pages=min(host.processes.from_all(pages)), length=host.packed_length)
-            self.graphs.is_on = host.is_resident
-            self._packed = PackedDecoder(host.model, cache, self.graphs, limits, agreed)
+            self._limits = _limits_of(host)
+            cache = Cache(host.model, host.device, self._limits.pages)
+            self.graphs.is_on = host.is_whole
+            if cache.is_fused and not host.is_whole:
+                self.graphs = token_graphs(host.processes, has_same_rows=True)
+            self._packed = PackedDecoder(host.model, cache, self.graphs, self._limits, agreed)
 
     @property
     def generations(self) -> list[Generation]:
@@ -85,7 +92,7 @@ class Decoder:
 
     def packs(self, length: int) -> bool:
         """Return whether rows of up to this many tokens are generated without transformers' loop."""
-        return self._packed is not None and length <= self._host.packed_length
+        return self._packed is not None and length <= self._limits.length
 
     def add(self, generation: Generation) -> None:
         """Let a generation wait for its turn."""
@@ -124,7 +131,16 @@ class Decoder:
         """Drop all that was computed from the model's weights. No generation may run."""
         if self._packed:
             self._packed.forget()
-        self.graphs.keep_only(None)
+        self.graphs.forget()
+
+
+def _limits_of(host: Host) -> Limits:
+    """Return the limits of a device. A row that the cache cannot hold goes to transformers' loop."""
+    limits = _ON_CPU if host.device.type == "cpu" else _ON_GPU
+    room = _MEMORY_SHARE * free_bytes(host.device) / max(1, token_bytes(host.model, host.device))
+    needed = min(host.most_tokens, limits.rows * host.context, _MOST_TOKENS) + limits.rows * PAGE
+    pages = 1 + max(1, int(min(needed, *host.processes.from_all(room))) // PAGE)
+    return limits._replace(pages=pages, length=min(host.packed_length, (pages - 1) * PAGE - STRETCH))
 
 
 def _agreed(processes: Sweeps, value: Any) -> Any:

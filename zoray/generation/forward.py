@@ -83,7 +83,6 @@ def lay_out(cache: Cache, spans: Sequence[Span], draws: Draws, has_lanes: bool) 
     positions = np.arange(ends[-1]) + (lengths - ends).repeat(sizes)
     tokens = np.array([token for span in spans for token in span.tokens])
     slots = np.concatenate([span.path[-len(span.tokens) :] for span in spans])
-    cache.grow()
     cache.is_written[slots] = True
     wanted = [span.draws for span in spans]
     kept = places = paged = None

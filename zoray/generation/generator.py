@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from zoray.generation.cache import Cache, token_bytes
+from zoray.generation import PAGE
+from zoray.generation.cache import pages_for, token_bytes
 from zoray.generation.completion import Completion, Generation, Sampling
 from zoray.generation.kept import kept_for
-from zoray.generation.packed import PackedDecoder
+from zoray.generation.packed import Limits, PackedDecoder
 from zoray.generation.padded import Padded
 from zoray.generation.sampler import Agreed
 from zoray.generation.self_check import follows_trees
@@ -21,7 +22,6 @@ from zoray.generation.text import Detokenizer, context_before, special_stops
 from zoray.generation.turns import LONG_TOKENS, Context, PackedTurns, PaddedTurns, Turns
 from zoray.model.forward.batch import Batch
 from zoray.model.forward.packing import can_pack_length
-from zoray.shards.base import Resident
 from zoray.shards.process_group import processes_of
 from zoray.shards.sweeps import Sweeps
 from zoray.system.transfers import on_host
@@ -65,12 +65,12 @@ class Generator:
         self.max_new_tokens = max_new_tokens
         self.padding = padding
         self._before = self.token_ids(["a"])[0] if continues else []
-        self._is_resident = False
+        self._store = Sweeps()
         self._special_stops = special_stops(tokenizer, self.stops)
 
     def use_store(self, store: Sweeps) -> None:
-        """Take note of where the weights are. Only resident ones let `on_model` replay its tokens."""
-        self._is_resident = isinstance(store, Resident)
+        """Take note of where the weights are. Only then can `on_model` replay its tokens."""
+        self._store = store
 
     def token_ids(self, texts: list[str]) -> list[list[int]]:
         """Return the tokens of texts, without special ones around them."""
@@ -122,16 +122,12 @@ class Generator:
             if not kept.follows_trees or processes.total(int(not can_pack_length(model, length, length))):
                 yield self._padded(model, prompts.device, temperature, processes, lanes)
                 return
-            cache = Cache(model, prompts.device)
-            graphs = kept.of_lanes
-            graphs.is_on = self._is_resident and not graphs.fault
-            decoder = PackedDecoder(model, cache, graphs, None, _agreed(processes), lanes, bool(longest))
+            limits = Limits(pages=pages_for(lanes, length))
             gathering = Sweeps() if processes.runs_jointly else processes
-            try:
-                with processes.one_way():
-                    yield PackedTurns(decoder, self._begin(model, temperature), self._finish, gathering)
-            finally:
-                graphs.keep_only(None)  # they read this batch's perturbations
+            memory = kept.for_lanes(model, self._store, prompts.device, limits.pages)
+            with memory as (cache, graphs), self._store.forwards(), processes.one_way():
+                decoder = PackedDecoder(model, cache, graphs, limits, _agreed(processes), lanes, bool(longest))
+                yield PackedTurns(decoder, self._begin(model, temperature), self._finish, gathering)
 
     @contextmanager
     def on_replica(
@@ -142,15 +138,18 @@ class Generator:
         model, memory = replica.model, replica.memory
         rows, width = batch["prompt_ids"].shape
         length = longest or width + self.max_new_tokens
-        beside = rows * length * token_bytes(model, runner.device) + runner.merged_bytes
+        limits = Limits(pages=pages_for(rows, length))
+        beside = limits.pages * PAGE * token_bytes(model, runner.device) + runner.merged_bytes
         with runner.inference(), memory.whole(beside) as is_whole, ExitStack() as later:
             if not runner.packed or memory.total(int(not can_pack_length(model, length, rows * length))):
                 yield self._padded(model, runner.device, temperature, memory, 0)
                 return
+            later.enter_context(memory.forwards())
             later.enter_context(memory.one_way())
             later.enter_context(runner.kernels.running())
-            cache, graphs = later.enter_context(kept_for(model).cache_of(replica))
-            decoder = PackedDecoder(model, cache, graphs, agreed=_agreed(memory), has_turns=bool(longest))
+            has_gathered = is_whole and bool(memory.travelling)
+            cache, graphs = later.enter_context(kept_for(model).for_replica(replica, limits.pages, has_gathered))
+            decoder = PackedDecoder(model, cache, graphs, limits, _agreed(memory), has_turns=bool(longest))
             gathering = Sweeps() if is_whole else memory
             turns = PackedTurns(decoder, self._begin(model, temperature), self._finish, gathering)
             if self.max_new_tokens >= 3 * LONG_TOKENS:  # then merging the adapters pays

@@ -21,25 +21,22 @@ from zoray.model.forward.buckets import padded_rows
 from zoray.model.forward.shared_prefixes import common_length
 from zoray.system.graphs import Graphs
 
-_STRETCH = 8
+STRETCH = 8
 """Most tokens that a GPU generates before the host reads them."""
-
-_FIRST_ROOM = 128
-"""Tokens of each row for which the cache makes room when it grows. A longer row gets as many as it has generated."""
 
 
 class Limits(NamedTuple):
-    """What runs at a time. Training has no limits, so that its samples do not depend on the machine.
+    """What runs at a time. In training, that follows from the batch, so that samples do not depend on the machine.
 
     Attributes:
+        pages: The pages of the cache that rows may have. They must be enough for one row of `length`.
         prompt_tokens: Tokens of prompts that a forward reads. The rows that generate wait for them.
-        pages: Size of the cache. One row alone may exceed it.
         length: Tokens beyond which a row leaves the decoder.
     """
 
     rows: float = math.inf
     prompt_tokens: float = math.inf
-    pages: float = math.inf
+    pages: int = 0
     length: float = math.inf
 
 
@@ -50,6 +47,7 @@ class _Row:
     Attributes:
         start: Its tokens when it came in: the prompt, and what it had generated before it lost its place.
         read: The number of its first tokens whose slots are known to be written.
+        is_continued: Whether it has ended, and another row has its further slots.
     """
 
     generation: Generation
@@ -57,6 +55,7 @@ class _Row:
     start: list[int]
     slots: Slots
     read: int = 0
+    is_continued: bool = False
 
     @property
     def is_running(self) -> bool:
@@ -65,6 +64,10 @@ class _Row:
     @property
     def is_reading(self) -> bool:
         return self.read < len(self.start) - 1
+
+
+type _Known = tuple[int, list[int], _Row]
+"""A row with its lane and its tokens."""
 
 
 @dataclass
@@ -95,15 +98,15 @@ class PackedDecoder:
         model: Any,
         cache: Cache,
         graphs: Graphs,
-        limits: Limits | None = None,
+        limits: Limits,
         agreed: Agreed | None = None,
         lanes: int = 0,
         has_turns: bool = False,
     ) -> None:
         self._model = model
         self._cache = cache
-        self._graphs = graphs
-        self._limits = limits or Limits()
+        self.graphs = graphs
+        self._limits = limits
         self._agreed = agreed
         self.lanes = lanes
         self._has_turns = has_turns
@@ -148,17 +151,18 @@ class PackedDecoder:
         for row in too_long + [row for row in self._rows if not row.is_running and (has_new or not self._has_turns)]:
             self._remove(row)
         running = [row for row in self._rows if row.is_running]
-        ahead = _STRETCH - 1 if self._cache.is_fused else 0
-        while len(running) > 1 and self._pages_for(running, ahead) > self._limits.pages:
+        ahead = STRETCH - 1 if self._cache.is_fused else 0
+        while self._pages_for(running, ahead) > self._limits.pages:
             newest = running.pop()  # it is read again later
             self.waiting.appendleft((newest.generation, newest.lane))
             self._remove(newest)
-        if self._cache.needs_to_grow or self._pages_for(running, ahead) > self._cache.pages:
-            room = max(_FIRST_ROOM, *(len(row.generation.tokens) for row in running))
-            self._cache.grow(int(min(self._pages_for(running, room), self._limits.pages)))
         for row in running:
             row.slots = self._cache.extended(row.slots, _length_after(row, ahead))
-        return [row.generation for row in too_long]
+        left = [row.generation for row in too_long]
+        if self.waiting and not running:  # rows that have ended are in the way, or a row's pages had gaps
+            self.forget()
+            return left + self._schedule()
+        return left
 
     def _pages_for(self, rows: list[_Row], ahead: int) -> int:
         return self._cache.used_pages + sum(missing_pages(row.slots, _length_after(row, ahead)) for row in rows)
@@ -170,13 +174,17 @@ class PackedDecoder:
             return False
         known = sorted(((row.lane, _tokens_of(row.generation), row) for row in self._rows), key=_by_tokens)
         before = len(self._rows)
+        growth = sum(missing_pages(row.slots, _length_after(row, math.inf)) for row in self._rows if row.is_running)
         while self.waiting and running < self._limits.rows:
             generation, lane = self.waiting[0]
             if generation.ending is None:
                 tokens = _tokens_of(generation)
-                shared = _known_prefix(known, lane, tokens)
-                # Half of the cache is left for the rows to grow.
-                if running and self._cache.used_pages + missing_pages(shared, len(tokens)) > self._limits.pages / 2:
+                shared = self._slots_of_prefix(known, lane, tokens)
+                needed = missing_pages(shared, len(tokens))
+                growth += missing_pages(shared, len(tokens) + generation.tokens_left - 1) - needed
+                # Up to half of the cache is left for the rows to grow.
+                room = self._limits.pages - self._cache.used_pages - min(growth, self._limits.pages // 2)
+                if self._rows and needed > room:
                     break
                 slots = self._cache.extended(self._cache.shared(shared), len(tokens))
                 self._rows.append(_Row(generation, lane, tokens, slots))
@@ -184,6 +192,25 @@ class PackedDecoder:
                 running += 1
             self.waiting.popleft()
         return len(self._rows) > before
+
+    def _slots_of_prefix(self, known: list[_Known], lane: int, tokens: list[int]) -> Slots:
+        """Return the slots of the longest prefix that a row of the lane has. Among sorted rows, a neighbor has it.
+
+        The next turn of a row that has ended also gets the rest of that row's last page, and so leaves no gap.
+        """
+        place = bisect(known, (lane, tokens), key=_by_tokens)
+        neighbors = [(other, row) for own, other, row in known[max(0, place - 1) : place + 1] if own == lane]
+        if not neighbors:
+            return NO_SLOTS
+        lengths = [common_length(other[:-1], tokens[:-1]) for other, _ in neighbors]
+        length = max(lengths)
+        other, row = neighbors[lengths.index(length)]
+        slots = row.slots
+        if row.is_running or length < len(other) - 1 or row.is_continued:
+            return slots[:length]
+        row.is_continued = True
+        self._cache.is_written[slots[length:]] = False
+        return slots
 
     def _remove(self, row: _Row) -> None:
         self._rows.remove(row)
@@ -216,7 +243,7 @@ class PackedDecoder:
             return _Stretch(rows, 1)
         left = (min(row.generation.tokens_left, self._limits.length + 1 - row.generation.length) for row in running)
         padding = [None] * (0 if self.lanes else padded_rows(len(rows)) - len(rows))
-        return _Stretch([*rows, *padding], int(min(_STRETCH, *left)))
+        return _Stretch([*rows, *padding], int(min(STRETCH, *left)))
 
     def _continue(self, stretch: _Stretch) -> None:
         ahead = len(stretch.drawn)
@@ -225,8 +252,7 @@ class PackedDecoder:
         inputs = lay_out(self._cache, spans, Draws.of(generations, ahead), bool(self.lanes))
         if ahead:
             inputs = inputs._replace(tokens=stretch.drawn[-1].tokens)
-        self._graphs.keep_only(self._cache.version)
-        drawn = self._graphs.run("token" if self._cache.is_fused else None, self._token, inputs)
+        drawn = self.graphs.run("token" if self._cache.is_fused else None, self._token, inputs)
         stretch.drawn.append(agree(drawn, self._agreed))
         if len(stretch.drawn) == stretch.length:
             self._stretch = None
@@ -246,22 +272,14 @@ def _next_token(row: _Row, ahead: int) -> Span:
     return Span((generation.tokens or generation.prompt)[-1:], row.slots[: generation.length + ahead])
 
 
-def _length_after(row: _Row, ahead: int) -> int:
+def _length_after(row: _Row, ahead: float) -> int:
     """Return the number of a row's slots that this number of further tokens would fill. Its very last is not read."""
-    return row.generation.length + min(ahead, row.generation.tokens_left - 1)
+    return row.generation.length + int(min(ahead, row.generation.tokens_left - 1))
 
 
 def _tokens_of(generation: Generation) -> list[int]:
     return [*generation.prompt, *generation.tokens]
 
 
-def _by_tokens(entry: tuple[int, list[int], _Row]) -> tuple[int, list[int]]:
+def _by_tokens(entry: _Known) -> tuple[int, list[int]]:
     return entry[0], entry[1]
-
-
-def _known_prefix(known: list[tuple[int, list[int], _Row]], lane: int, tokens: list[int]) -> Slots:
-    """Return the slots of the longest prefix that a row of the lane has. Among sorted rows, a neighbor has it."""
-    place = bisect(known, (lane, tokens), key=_by_tokens)
-    neighbors = [(other, row) for own, other, row in known[max(0, place - 1) : place + 1] if own == lane]
-    prefixes = [row.slots[: common_length(other[:-1], tokens[:-1])] for other, row in neighbors]
-    return max(prefixes, key=len, default=NO_SLOTS)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from zoray.errors import reason
-from zoray.generation.cache import NO_SLOTS, Cache
+from zoray.generation.cache import NO_SLOTS, Cache, pages_for
 from zoray.generation.forward import Span, lay_out, logits_of
 from zoray.generation.sampler import Draws
 from zoray.model.forward.batch import Batch
@@ -42,7 +42,7 @@ def follows_trees(model: Any, batch: Batch, lanes: int = 0) -> bool:
         return refuse_packing(model, OTHER_LAYERS)
     text = batch["input_ids"][0].repeat(_TOKENS)[:_TOKENS]  # on made-up tokens, a model can magnify rounding errors
     alone = model(input_ids=text.expand(max(1, lanes), -1), use_cache=False, logits_to_keep=1).logits[-1, -1]
-    cache = Cache(model, text.device)
+    cache = Cache(model, text.device, pages_for(lanes or _ROWS, _SHARED + _TOKENS))
     try:
         logits = _beside_others(model, cache, text.tolist(), lanes)
     except Exception as error:  # whatever a model may do with inputs that it does not expect

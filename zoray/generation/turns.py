@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from zoray.generation.completion import Completion, Generation
@@ -47,6 +48,7 @@ class PackedTurns:
     def __call__(self, contexts: Mapping[int, Context]) -> Iterator[dict[int, Completion]]:
         running = {row: self.begin(context) for row, context in contexts.items()}
         self.decoder.waiting += [(one, row if self.decoder.lanes else 0) for row, one in running.items()]
+        self.decoder.graphs.ask_for_forward = partial(self.gathering.total, 1)
         forwards = 0
         while self.gathering.total(len(running)):
             if forwards == LONG_TOKENS and self.when_long:

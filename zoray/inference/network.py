@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -15,7 +16,6 @@ from zoray.model.forward.adapters import adapt, is_plain_lora
 from zoray.model.forward.linear import copied_forward, linear_forwards
 from zoray.model.forward.modules import linear_weight, replaced_forwards
 from zoray.model.weights.checks import max_positions
-from zoray.shards.base import is_partitioned
 from zoray.shards.sweeps import Sweeps
 from zoray.spsa.directions import shape_of
 from zoray.step.trainables.linear_probe import LinearProbe
@@ -28,11 +28,13 @@ class Placement(NamedTuple):
     Attributes:
         is_whole: Whether all are on the device. If not, each forward fetches them, and no copies are merged.
         processes: The processes that run each forward together.
+        most_tokens: The most tokens that all completions have at a time, with their prompts.
     """
 
     device: torch.device
     is_whole: bool
     processes: Sweeps
+    most_tokens: float = math.inf
 
 
 class Network:
@@ -55,8 +57,8 @@ class Network:
         inner: Any = self.probe.model if self.probe else model
         self.model = inner
         adapt(inner)
-        self.device, self._is_whole, self.processes = placement or Placement(self.model.device, True, Sweeps())
-        self.is_resident = self._is_whole and not any(map(is_partitioned, self.model.parameters()))
+        placement = placement or Placement(self.model.device, True, Sweeps())
+        self.device, self.is_whole, self.processes, self.most_tokens = placement
         self.context = min(context, max_positions(self.model) or context)
         self.vocabulary: int = shape_of(self.model.get_input_embeddings().weight)[0]
         self.is_seq2seq = bool(self.model.config.is_encoder_decoder)
@@ -67,7 +69,7 @@ class Network:
     def running(self) -> Iterator[None]:
         """Let the model compute the fast way during the block. Only one thread may be in it."""
         with torch.no_grad():
-            if self._forwards is None and self._is_whole:
+            if self._forwards is None and self.is_whole:
                 self._forwards = linear_forwards(self.model) | _merged(self.model)
             with replaced_forwards(self._forwards or {}):
                 yield

@@ -38,9 +38,8 @@ def engine_on(
         is_whole = gathers_nothing and not memory.runs_jointly  # a shard of a pipeline has only some blocks
 
         def engine(processes: Sweeps) -> Engine:
-            return Engine(
-                replica.model, tokenizer, config, header, Placement(torch.device(device), is_whole, processes)
-            )
+            placement = Placement(torch.device(device), is_whole, processes, rows * length)
+            return Engine(replica.model, tokenizer, config, header, placement)
 
         together = engine(memory)
         # transformers' loop, which the engine falls back to, keeps shards in step even if each has all weights.

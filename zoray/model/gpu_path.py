@@ -17,6 +17,7 @@ from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.scaled import scaled_forwards
 from zoray.model.forward.self_check.kernels import confirm_kernels, warn_of_fault
 from zoray.shards.base import Resident, WeightStore
+from zoray.shards.sweeps import Sweeps
 from zoray.shards.turns import is_taking_turns
 from zoray.system.devices import device_failed
 from zoray.system.graphs import Graphs, Travel
@@ -75,11 +76,9 @@ class GpuPath:
         return self.despite_kernels(work)
 
     def token_graphs(self) -> Graphs:
-        """Return graphs for generating. Shards would have to capture each bucket together, so they stay eager."""
+        """Return graphs for generating with these kernels."""
         state = _state_of(self._model, self._memory)
-        graphs = Graphs(lambda: (state(), self.kernels), work="tokens")
-        graphs.is_on = isinstance(self._memory, Resident)
-        return graphs
+        return token_graphs(self._memory, self._memory.runs_jointly, lambda: (state(), self.kernels))
 
     def _use(self, names: Collection[Kernel], replays: bool) -> None:
         """Compute with these kernels, and forget the graphs of any others."""
@@ -92,6 +91,20 @@ class GpuPath:
     @property
     def _confirmed(self) -> list[Kernel]:
         return [kernel for kernel, fault in self.faults.items() if not fault]
+
+
+def token_graphs(store: Sweeps, has_same_rows: bool, state: Callable[[], Hashable] = tuple) -> Graphs:
+    """Return graphs for generating on a GPU. A token must then run within the store's `forwards`.
+
+    Args:
+        has_same_rows: Whether all processes generate the same rows, and so capture together. If not, each captures
+            alone, and needs an `ask_for_forward`.
+    """
+    from_all = store.from_all if has_same_rows else Sweeps().from_all
+    travel = None if isinstance(store, Resident) else Travel(bool, from_all, store.size == 1, rehearses=False)
+    graphs = Graphs(state, travel, "tokens")
+    graphs.is_on = isinstance(store, WeightStore) and store.keep_addresses()
+    return graphs
 
 
 def _state_of(model: nn.Module, memory: WeightStore) -> Callable[[], Hashable]:

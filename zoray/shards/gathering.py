@@ -120,6 +120,8 @@ class Gatherer:
 
     def keep_addresses(self, singles: Sequence[Bundle]) -> None:
         """From now on, gather each block and each of these bundles of one parameter into the same memory."""
+        if self._fixed:
+            return
         buffers = [torch.empty_like(self._inbox) for _ in self._blocks[:2]]
         self._fixed = {block: buffers[number % 2] for number, block in enumerate(self._blocks)}
         self._fixed |= {single: self._new(self._size * len(single.parts)) for single in singles}

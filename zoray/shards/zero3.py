@@ -86,6 +86,7 @@ class Zero3(WeightStore, Shards):
         self._running: Bundle | None = None
         self._depth = 0
         self._has_warned = False
+        self._holds_all = False
         self._add_hooks(model)
 
     def adopt(self, model: nn.Module, directions: Directions) -> None:
@@ -218,7 +219,9 @@ class Zero3(WeightStore, Shards):
         """
         needed = beside + self.size * sum(len(block.parts) for block in self._blocks.values())
         if not self.total(int(needed > _SHARE_FOR_WHOLE * self.room())):
-            with self.held(list(self._block_of)):
+            with self.held(list(self._block_of)), ExitStack() as holding:
+                self._holds_all = True
+                holding.callback(setattr, self, "_holds_all", False)
                 yield True
             return
         if not self._has_warned:
@@ -263,6 +266,8 @@ class Zero3(WeightStore, Shards):
             call.enter_context(turns.own_attributes(watched))
 
     def _before_block(self, block: Bundle, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if self._holds_all:  # a token is then one graph
+            return
         turns.wait_for_turn(block, (args, kwargs))
         repeated(partial(self._bring, block))
         cut()

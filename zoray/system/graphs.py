@@ -43,18 +43,19 @@ class Rehearsed(BaseException):
 class Travel(NamedTuple):
     """What graphs must know of weights that are not resident.
 
-    Their graphs are captured only in a rehearsal. The check of a graph takes further forwards, which would bring blocks
-    out of turn, and which the replica's other processes must run too.
+    The check of a graph takes further forwards, which the replica's other processes must run too.
 
     Attributes:
         pauses: Function that returns whether the caller takes turns with other forwards.
         from_all: Function that returns a value of each of the replica's processes.
         is_alone: Whether there is one process. Several cannot try a pass again after a lack of memory.
+        rehearses: Whether graphs are captured only in a rehearsal, because a check would bring blocks out of turn.
     """
 
     pauses: Callable[[], bool]
     from_all: Callable[[str | None], list[str | None]]
     is_alone: bool
+    rehearses: bool = True
 
 
 class Graphs:
@@ -69,6 +70,7 @@ class Graphs:
     Attributes:
         fault: Why it has turned itself off for good, or None.
         replays: Number of calls that a graph has answered.
+        ask_for_forward: Function that lets the replica's other processes run one more forward, beside this one's.
     """
 
     def __init__(
@@ -77,10 +79,10 @@ class Graphs:
         self.is_on = False
         self.fault: str | None = None
         self.replays = 0
+        self.ask_for_forward: Callable[[], object] = tuple
         self._state = state
         self._travel = travel
         self._work = work
-        self._owner: object = None
         self._first_inputs: dict[Hashable, list[torch.Tensor]] = {}
         self._graphs: dict[Hashable, Graph] = {}
         self._rehearsed: Counter[Hashable] | None = None
@@ -144,19 +146,14 @@ class Graphs:
         """Free all graphs, make no more, and say why."""
         self.is_on = False
         self.fault = fault
-        self._forget()
+        self.forget()
         gc.collect()
         torch.cuda.empty_cache()
         text = "%s run without CUDA graphs, which takes longer and gives the same result: %s"
         logging.getLogger(__name__).warning(text, self._work, fault)
 
-    def keep_only(self, owner: object) -> None:
-        """Free all graphs, unless the last call had the same object. It stands for memory that they read."""
-        if owner is not self._owner:
-            self._forget()
-            self._owner = owner
-
-    def _forget(self) -> None:
+    def forget(self) -> None:
+        """Free all graphs, because memory that they read is gone."""
         self._first_inputs.clear()
         self._graphs.clear()
         self._pool = None
@@ -166,7 +163,7 @@ class Graphs:
 
     def _capture_if_repeated(self, bucket: Hashable, call: Call, inputs: list[torch.Tensor]) -> Graph | None:
         """Return a new graph that has passed its check, if the bucket has come before with other inputs."""
-        if self._travel is not None and self._rehearsed is None:
+        if self._travel is not None and self._travel.rehearses and self._rehearsed is None:
             return None
         first = self._first_inputs.get(bucket)
         if first is None:
@@ -181,11 +178,13 @@ class Graphs:
             self._graphs[bucket] = Graph(call, [tensor.clone() for tensor in first], self._room(), self._pauses())
 
         def check() -> str | None:
+            self.ask_for_forward()
             is_right = torch.equal(_all_bits(self._graphs[bucket].replay(inputs, disturbing=first)), expected)
             return None if is_right else "a replay had other bits than the eager pass"
 
         if fault := self._fault_of(capture) or self._fault_of(check):
             self.turn_off(fault)
+        self.ask_for_forward()
         return self._graphs.get(bucket)
 
     def _room(self) -> Pool:

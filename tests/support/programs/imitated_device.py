@@ -69,7 +69,7 @@ def of_turns(config):
     model = load_model(config).to(device)
     errors = []
     for is_fused in (True, False):
-        cache = Cache(model, device)
+        cache = Cache(model, device, 4)
         cache.is_fused = is_fused
         rows = [[5, 6, 7, 8, 9], [9, 8], [5, 6, 7, 8, 9]]
         slots = [cache.extended(NO_SLOTS, 32) for _ in rows]

@@ -17,7 +17,7 @@ import torch
 
 from tests.support import imitated_cuda
 from tests.support.imitated_cuda.streams import Event, Stream, faults, tally
-from tests.support.replays import PLANTED
+from tests.support.replays import PLANTED, counted_tokens
 from tests.support.replica_life import live
 from zoray.run_file.load import load
 from zoray.shards.process_group import join_process_group
@@ -37,9 +37,10 @@ def main(rank, rendezvous, paths):
                     stack.enter_context(patch.object(broken, config.run_name))
                 for planted in PLANTED.get(config.run_name, ()):
                     stack.enter_context(planted())
+                tokens = stack.enter_context(counted_tokens(tally))
                 result = live(config, path.parent / "snapshots", own_rank, tally=tally)
             torch.cuda.synchronize()
-            torch.save({**result, "faults": faults}, path.with_suffix(f".{own_rank}.pt"))
+            torch.save({**result, "tokens": tokens, "faults": faults}, path.with_suffix(f".{own_rank}.pt"))
             faults.clear()
     print("done", flush=True)
     os._exit(0)  # the threads of torch and DeepSpeed do not always end with the interpreter

@@ -1,8 +1,10 @@
 """On the imitated GPU, weights that travel are replayed by blocks, and write an eager resident replica's ledger."""
 
+from statistics import median
+
 import pytest
 
-from tests.support.replays import ADAMW, RUNS, SPSA, write
+from tests.support.replays import ADAMW, RUNS, SAMPLING, SPSA, write
 from tests.support.sharded import run_on_shards
 
 pytestmark = pytest.mark.timeout(900)  # each operation goes through Python
@@ -25,12 +27,14 @@ METHODS = {
     "an encoder": SWEPT | {"task": {"kind": "classification"}, "model": "roberta"},
     "a limit of tokens": SWEPT | {"directions_per_pass": 16, "memory": {"max_tokens": 200}},
 }
+PASS_SIZES = ("per_pass_batch_size", "directions_per_pass")  # so that each shard has rows of its own
+TOKENS = {name: SAMPLING[name] | {key: 1} for name, key in zip(SAMPLING, PASS_SIZES, strict=True)}
 REFUSED = {("no checkpointing", "streamed"), ("no checkpointing", "pipeline"), ("all weights", "pipeline")}
 
 
 def run(folder, method, cases):
     """Return the result of an eager resident replica, and of each process for each case: a store and a run's name."""
-    keys = METHODS[method] | SHORT
+    keys = SHORT | (METHODS | TOKENS)[method]
     memory = keys.get("memory", {})
     runs = [keys | {"run_name": "eager"}]
     runs += [keys | {"memory": memory | STORES[store], "run_name": name} for store, name in cases]
@@ -67,3 +71,24 @@ def test_all_shards_go_on_eagerly_if_one_has_a_faulty_graph(tmp_path):
     cases = [(store, name) for store in ("zero3", "pipeline") for name in faults]
     for (_, name), shards in zip(cases, run(tmp_path, "calibrated", cases)[1], strict=True):
         assert len(shards) == 2 and all(faults[name] in shard["graphs' fault"] for shard in shards)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [pytest.param("policy gradient", marks=pytest.mark.slow), pytest.param("evolution", marks=pytest.mark.release)],
+)
+def test_tokens_are_replays_on_each_store(method, tmp_path):
+    cases = [(store, "replayed") for store in ("zero3", "streamed", "pipeline")] + [("zero3", "no-room-for-all")]
+    for case, shards in zip(cases, run(tmp_path, method, cases)[1], strict=True):
+        for shard in shards:
+            replayed = [token for token in shard["tokens"] if token["is replayed"]]
+            assert len(replayed) > 0.6 * len(shard["tokens"]), case
+            if case == ("zero3", "replayed") and method == "policy gradient":
+                assert median(token["kernels"] for token in replayed) <= 5
+
+
+@pytest.mark.release
+def test_a_shard_whose_tokens_are_eager_stays_in_step_with_one_that_captures(tmp_path):
+    ((first, second),) = run(tmp_path, "evolution", [("zero3", "no-room-in-one-shard")])[1]
+    assert any(token["is replayed"] for token in first["tokens"])
+    assert not any(token["is replayed"] for token in second["tokens"])
