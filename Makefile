@@ -167,8 +167,8 @@ bench: .venv/.stamp ## measure some figures of benchmarks/RESULTS.md that need n
 
 # As a variable of the environment, a name stays text in the shell.
 bench-gpu: export MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
-bench-gpu: .venv/.stamp ## a report of speed and memory beside TRL, on your GPU or else the CPU; MODEL=OWNER/NAME
-	@$(BIN)/python -m benchmarks.report --model "$$MODEL" $(OPTIONS)
+bench-gpu: .venv/.stamp ## a report of speed and memory beside TRL, on your GPU or else the CPU; MODEL=OWNER/NAME or SHAPE=8b
+	@$(BIN)/python -m benchmarks.speed.gpu --model "$$MODEL" $(if $(SHAPE),--shape "$$SHAPE") $(OPTIONS)
 
 docs: .venv/.stamp ## write the generated pages (configuration, CLI, API), and build the manual in site/
 	$(BIN)/python -m docs.generate

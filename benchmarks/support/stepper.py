@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import os
 import time
@@ -15,8 +16,12 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.support.common import peak_memory
+from zoray.model.forward.batch import join_batches
 from zoray.run_file.load import load
 from zoray.schema import RunConfig
+
+PLAIN_FORWARDS: dict[str, Any] = {"plain": True}
+"""In place of TRL's settings: the peer of SPSA, which runs as many rows through transformers, with the loss."""
 
 _PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "baddbmm", "_linear_pointwise"}
 
@@ -94,6 +99,8 @@ def _serve(connection: Connection, run_file: Path, trl_settings: dict[str, Any] 
     with suppress(EOFError, ConnectionError):
         if trl_settings is None:
             _zoray(connection, config)
+        elif trl_settings == PLAIN_FORWARDS:
+            _forwards(connection, config)
         else:
             _trl(connection, config, run_file.with_suffix(""), trl_settings)
 
@@ -122,6 +129,7 @@ def _trl(connection: Connection, config: RunConfig, folder: Path, settings: dict
 
     from benchmarks.support.trl_peer import make_trainer
 
+    torch.backends.cuda.enable_cudnn_sdp(False)  # it would build a plan for each new width
     trainer = make_trainer(config, folder, {"logging_steps": 1, "disable_tqdm": True, **settings})
 
     class InTurn(TrainerCallback):
@@ -138,6 +146,28 @@ def _trl(connection: Connection, config: RunConfig, folder: Path, settings: dict
 
     trainer.add_callback(InTurn())
     trainer.train()
+
+
+@torch.inference_mode()
+def _forwards(connection: Connection, config: RunConfig) -> None:
+    from transformers import AutoModelForCausalLM
+
+    from zoray.model.weights.source import load_tokenizer
+    from zoray.step.loading.task import load_task
+    from zoray.step.plan import pass_batches
+
+    device = "cuda" if config.gpus_per_replica else "cpu"
+    model = AutoModelForCausalLM.from_pretrained(config.model, dtype=config.dtype).to(device)
+    task = load_task(config, load_tokenizer(config.model_keys))
+    connection.send(None)
+    for step in itertools.count():
+        passes = [pass_batches(config.plan, task, config.seed, step, part) for part in range(len(config.plan.passes))]
+        joined = [join_batches([dict(batch) for batch in batches] * 2) for batches in passes]  # both signs
+        connection.recv()
+        started = now()
+        for batch in joined:
+            model(**{name: batch[name].to(device) for name in ("input_ids", "labels")}, use_cache=False)
+        connection.send(Measured(now() - started, _peak(), 0))
 
 
 def _peak() -> int:

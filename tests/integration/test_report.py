@@ -14,7 +14,9 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
 def report(*words):
-    return subprocess.run([sys.executable, "-m", "benchmarks.report", *words], cwd=ROOT, capture_output=True, text=True)
+    return subprocess.run(
+        [sys.executable, "-m", "benchmarks.speed.gpu", *words], cwd=ROOT, capture_output=True, text=True
+    )
 
 
 def test_the_report_compares_steps_with_trls(tmp_path):
@@ -23,11 +25,11 @@ def test_the_report_compares_steps_with_trls(tmp_path):
     torch.manual_seed(0)
     LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)
-    done = report("--model", str(tmp_path), "--parts", "pairs")
+    done = report("--model", str(tmp_path), "--parts", "medium", "sampling")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("## ") and ("No GPU" in done.stdout) != torch.cuda.is_available()
-    time, memory, products = (float(row[1].split()[0].strip(";")) for row in table_rows(done.stdout)[1:])
-    assert min(time, memory, products) > 0
+    medium, sampling = (float(row[1].split()[0].strip(";")) for row in table_rows(done.stdout)[1:])
+    assert min(medium, sampling) > 0
 
 
 def test_a_model_that_is_not_there_is_refused(tmp_path):
