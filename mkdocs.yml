@@ -60,6 +60,7 @@ nav:
       - Metrics: docs/metrics.md
       - File formats: docs/formats.md
       - Changelog: CHANGELOG.md
+      - Older releases: docs/older-releases.md
       - Benchmark results: benchmarks/RESULTS.md
       - Benchmark scripts: benchmarks/README.md
   - The code:

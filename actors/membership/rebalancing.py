@@ -58,7 +58,7 @@ _MAX_FAILURES = 10
 """Failures of the oldest replica, without a step in between, that end the run."""
 
 _SLOWER = 1.3
-"""Factor from which on a replica's time for a pass counts as longer than another's."""
+"""Factor at and above which a replica's time for a pass counts as longer than another's."""
 
 _MAX_TRYING = 180.0
 """Seconds for which replicas must have failed without a step before the run ends."""

@@ -36,7 +36,7 @@ _CLEAR_CHANGE = 1.25
 """Factor by which the noise scale's limit must have moved before a batch follows it."""
 
 _COUNTLESS = 2000
-"""Number of useful replicas from which on no number is given."""
+"""Number of useful replicas at and above which no number is given."""
 
 
 class Sample(NamedTuple):

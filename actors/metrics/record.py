@@ -49,7 +49,7 @@ class RecordReader:
     """Reads a run's tables and log. Each call reads only the lines that are new. It is not thread-safe.
 
     Args:
-        limit: Number of rows of a table from which on they are thinned out.
+        limit: Number of rows of a table at and above which they are thinned out.
     """
 
     def __init__(self, folder: RunFolder, limit: int = PAGE_ROWS) -> None:

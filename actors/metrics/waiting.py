@@ -22,7 +22,7 @@ _MUCH = 0.15
 """Share of waiting above which the user is told what would help."""
 
 _NOTABLE = 0.05
-"""Share of idle time from which on uneven shares are reported."""
+"""Share of idle time at and above which uneven shares are reported."""
 
 _LEAST_STEPS = 5
 """Number of steps that the share of waiting rests on, at least."""

@@ -23,7 +23,7 @@ class Handover:
         joining, leaving: Replicas that have not worked yet, and those that were asked to end or were replaced.
         proven: Replicas whose digest has agreed with another's.
         unproven, unchecked, rounds_unchecked, counters, step, stopping: Copies from `State`.
-        distrusted, furthest, setbacks, disputes, self_checked: More of those.
+        distrusted, furthest, setbacks, disputes, self_checked: Copies from `State`.
         disputed: The replicas' digests at `step` if they differ, and otherwise empty.
     """
 

@@ -26,7 +26,7 @@ _FEWEST_QUERIES = 2
 """Least bound of a row's queries. With 1, flash attention may split a row's keys, by the number of rows."""
 
 _FEWEST_PAGED = 3
-"""Rows from which on `PagedAttention` is faster than a copy of each row's keys."""
+"""Rows at and above which `PagedAttention` is faster than a copy of each row's keys."""
 
 _KEYS_PER_ROW = 256
 """Least keys of a bucket, for each of its rows. Copying them costs less than another capture."""

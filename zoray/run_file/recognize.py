@@ -59,7 +59,7 @@ KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 """The values of `task.kind`, for messages."""
 
 _REPEATED_FROM = 1.5
-"""Epochs from which on a run counts as one that repeats its examples."""
+"""Epochs at and above which a run counts as one that repeats its examples."""
 
 Where = Callable[[Keys], str]
 

@@ -20,7 +20,7 @@ SMALL_MATRIX = 1 << 16
 """Number of weights below which another form takes longer to set up than it saves."""
 
 _LARGE_MATRIX = 1 << 21
-"""Number of weights from which oneDNN is faster than MKL on most CPUs: those of a model of 1B or more."""
+"""Number of weights at and above whicheDNN is faster than MKL on most CPUs: those of a model of 1B or more."""
 
 FEW_ROWS = 32
 """Number of rows up to which a product is bound by reading the weights, as in sampling."""

@@ -221,7 +221,7 @@ def _nearest(slopes: Floats, bits: int, length: float) -> npt.NDArray[np.uint8]:
 
 @lru_cache
 def _thresholds(bits: int, length: float) -> list[int]:
-    """Return the integer slopes from which on `_nearest` gives the next level. A few comparisons are faster than it."""
+    """Return the integer slopes from which `_nearest` gives the next level. A few comparisons are faster than it."""
     limit = round(2**bits * FIXED_POINT * length)
     indices = _nearest(np.arange(-limit, limit, dtype=np.float32), bits, length)
     return [int(np.searchsorted(indices, index)) - limit for index in range(1, 2**bits)]

@@ -36,7 +36,7 @@ _NEW_TOKEN_FACTOR = 10.0
 """Factor of the steps of a new token's row, which must change by the whole size of a trained row."""
 
 _SAMPLED_FROM = 1 << 18
-"""Number of weights from which on a sample gives a parameter's magnitude."""
+"""Number of weights at and above which a sample gives a parameter's magnitude."""
 
 _STRIDE = 61
 """Stride of that sample: a prime, so that it visits all columns."""

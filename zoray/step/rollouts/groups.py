@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 _BACKWARD_TOKENS = 4096
-"""Number of tokens from which on a larger backward pass takes more memory, and no less time for a token."""
+"""Number of tokens at and above which a larger backward pass takes more memory, and no less time for a token."""
 
 
 Row = list["Episode"]
