@@ -18,7 +18,6 @@ from rich.table import Table
 from actors.metrics.device_count import describe_devices
 from launch.policy import policy_of
 from launch.preparing.kinds import compare_kinds, print_kinds
-from launch.preparing.small_passes import host_notes
 from launch.results.parent import take_parent
 from launch.runtime.gpus import gpu_keys, local_gpus
 from launch.runtime.threads import with_shared_cores
@@ -102,7 +101,7 @@ def plan(
         inside = policy_of(config).replica_groups() * memory_kind(config).moved_bytes(shapes)
     kinds = compare_kinds(config, shapes, machine.processes)
     storage = Storage.of(config, shapes)
-    notes = [*_notes(config, shapes), *volume_notes(config, shapes), *host_notes(config, shapes, machine.processes)]
+    notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
     time, assumptions = _time(config, shapes, machine, need) if machines else (None, [])
     if as_json:
         least, most = planned_steps(config)
