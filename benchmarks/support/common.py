@@ -99,9 +99,10 @@ def small_run(folder: Path) -> list[str]:
 
 
 def cpu_name() -> str:
-    """The model of this machine's CPU."""
-    names = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    return names[0] if names else platform.machine()
+    """The model of this machine's CPU. Virtual machines give one name to many, so it says if that lacks AVX-512."""
+    info = Path("/proc/cpuinfo").read_text()
+    names = re.findall(r"model name\s*: (.*)", info)
+    return names[0] + ("" if "avx512f" in info else " AVX2") if names else platform.machine()
 
 
 def versions() -> str:

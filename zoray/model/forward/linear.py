@@ -20,7 +20,10 @@ SMALL_MATRIX = 1 << 16
 """Number of weights below which another form takes longer to set up than it saves."""
 
 _LARGE_MATRIX = 1 << 21
-"""Number of weights at and above whicheDNN is faster than MKL on most CPUs: those of a model of 1B or more."""
+"""Number of weights from which oneDNN is faster than MKL on most CPUs: those of a model of 1B or more."""
+
+_MANY_ROWS = 256
+"""Number of rows from which oneDNN is faster with any matrix on AMD's CPUs without AVX-512, by up to a tenth."""
 
 FEW_ROWS = 32
 """Number of rows up to which a product is bound by reading the weights, as in sampling."""
@@ -85,7 +88,8 @@ def _prefers_onednn(rows: int, weight: torch.Tensor) -> bool:
         return False
     if not _is_amd():
         return _has_avx512() and rows > FEW_ROWS and weight.numel() >= _LARGE_MATRIX
-    return _has_avx512() or (rows > 2 and weight.numel() >= _LARGE_MATRIX and weight.is_contiguous())
+    is_large = rows >= _MANY_ROWS or (rows > 2 and weight.numel() >= _LARGE_MATRIX)
+    return _has_avx512() or (is_large and weight.is_contiguous())
 
 
 @cache
