@@ -1,8 +1,8 @@
 # The image of all pods: Zoray, Ray and the versions of constraints.txt. From the root of the tree:
-#   docker build -f k8s/Dockerfile -t zoray:0.11.0.dev0 .
+#   docker build -f k8s/Dockerfile -t zoray:0.11.0 .
 #
 # PyPI's torch is built for CUDA 13, which needs NVIDIA driver 580 or later on the nodes. For other builds:
-#   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126   older drivers
+#   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126   older drivers, with --build-arg TORCH_VERSION=2.13.0
 #   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu     no GPUs, and a few gigabytes smaller
 # `--target zoray` leaves out the model and the data of k8s/overlays/cpu (270 MB).
 
@@ -31,9 +31,11 @@ RUN apt-get update \
 # A pod cannot write bytecode, and each of its processes would compile what it imports. So it is compiled here, also the
 # standard library, which Docker's Python images ship without bytecode. A few files are not Python 3, and may fail.
 ARG TORCH_INDEX=
+ARG TORCH_VERSION=
 COPY --from=requirements /requirements.txt /opt/zoray/
 COPY constraints.txt /opt/zoray/
-RUN pip install --no-cache-dir --no-compile ${TORCH_INDEX:+--extra-index-url "$TORCH_INDEX"} \
+RUN if [ -n "$TORCH_VERSION" ]; then sed -i "s/^torch==.*/torch==$TORCH_VERSION/; /^triton==/d" /opt/zoray/constraints.txt; fi \
+    && pip install --no-cache-dir --no-compile ${TORCH_INDEX:+--extra-index-url "$TORCH_INDEX"} \
         --constraint /opt/zoray/constraints.txt --requirement /opt/zoray/requirements.txt setuptools \
     && (python -m compileall -qq -j 0 -x '/tests?/' /usr/local/lib || true)
 

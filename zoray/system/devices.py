@@ -30,7 +30,7 @@ _FIRST_DRIVERS = {12: 525, 13: 580}
 
 _OLDER_TORCH = (
     "install torch 2.13 for CUDA 12 from https://download.pytorch.org/whl/cu126 "
-    "(for the image, give that address as --build-arg TORCH_INDEX=...)"
+    "(for the image, give that address as --build-arg TORCH_INDEX=..., and add --build-arg TORCH_VERSION=2.13.0)"
 )
 
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|out of memory|_ALLOC_FAILED|std::bad_alloc")
