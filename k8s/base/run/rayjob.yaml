@@ -85,7 +85,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: ray-head
-              image: zoray:0.11.0.dev0
+              image: zoray:0.11.0
               workingDir: /zoray # relative paths in run.yaml are paths on the volume
               env: &env
                 - name: HOME
@@ -206,7 +206,7 @@ spec:
             securityContext: *pod-security
             containers:
               - name: ray-worker
-                image: zoray:0.11.0.dev0
+                image: zoray:0.11.0
                 workingDir: /zoray
                 env: *env
                 envFrom: *secrets
