@@ -16,6 +16,7 @@ Prefer `--adapter`, since CPUs round a merge differently.
 - v8-owned has moved since it became the owner of snapshots/v8-owned.
 - v9-python and v10-python were stored by the program in 0.9.0/program. The paths in their pickles were made relative
   afterwards.
+- The runs of 0.11.0 were stored by the program in its folder. v11-python has the source of its reward.
 - v10-chats has scores and a delay, and v10-from-run continues it by SPSA. The base model's path in the adapter's files
   leads nowhere, and stays because their digest covers it.
 """
@@ -32,7 +33,7 @@ from launch.results.verify import verify
 from tests.support.paths import MODEL
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"]
 RUNS = {
     name: run
     for release in RELEASES

@@ -36,10 +36,17 @@ NOT_IN_ITS_MANUAL = {
 """The record has every member of a public class, and the release has promised only those that its manual shows."""
 
 
-@pytest.mark.parametrize(("release", "listed"), [("0.9.0", GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL), ("0.10.0", set())])
+@pytest.mark.parametrize(
+    ("release", "listed"),
+    [
+        ("0.9.0", GONE_ON_PURPOSE | NOT_IN_ITS_MANUAL | WITH_THE_COMPILED_PATH),
+        ("0.10.0", WITH_THE_COMPILED_PATH),
+        ("0.11.0", set()),
+    ],
+)
 def test_nothing_else_of_the_interface_is_gone(release, listed):
     recorded = json.loads((Path(__file__).with_name(release) / "api.json").read_text())
-    assert set(gone(recorded, interface())) == listed | WITH_THE_COMPILED_PATH
+    assert set(gone(recorded, interface())) == listed
 
 
 def test_a_removed_key_is_noticed():

@@ -125,6 +125,8 @@ def test_a_stored_run_evaluates(runs, name, capsys):
         "v10-chats",
         "v10-from-run",
         "v10-head",
+        "v11-completions",
+        "v11-calibrated",
     ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
@@ -144,7 +146,7 @@ def assert_resumed(run, capsys):
     assert digests[stored["steps"]] == stored["digest"] != digests[stored["steps"] + 2]
 
 
-ON_RAY = ["v4-python", "v4-pace", "v8-pipeline", *WITH_CLASSES]
+ON_RAY = ["v4-python", "v4-pace", "v8-pipeline", "v11-python", *WITH_CLASSES]
 
 
 @pytest.mark.every(5)

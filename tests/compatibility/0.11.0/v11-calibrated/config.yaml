@@ -1,0 +1,86 @@
+model: "@MODEL@"
+revision: null
+from_adapter: null
+from_adapter_revision: null
+from_run: null
+from_run_step: null
+teacher: null
+teacher_revision: null
+dtype: float32
+layers: null
+quantization: null
+trust_remote_code: false
+trainable:
+  calibrated:
+    r: 8
+    examples: null
+trainable_tokens: null
+task:
+  kind: classification
+  train: ../data/fruit.jsonl
+  eval: null
+  eval_share: 0.25
+  split_by: prompt
+  score_trained_rows: false
+  accept: []
+  metrics: []
+  other_forms: []
+  max_length: 128
+  predict_whole_rows: true
+  functions_dir: null
+  text_column: sentence
+  text_pair_column: null
+  label_column: label
+  labels: null
+  multi_label: null
+  label_separator: null
+  class_weight: null
+sites: null
+site_timeout: null
+site: null
+privacy: null
+objective: loss
+estimator: spsa
+method: grouped
+learning_rate: 0.0018
+find_rate: false
+lr_scheduler_type: constant
+weight_decay: 0.0
+epsilon: 0.001
+seed: 0
+max_steps: 3
+num_train_epochs: null
+expected_examples: null
+directions: 16
+per_direction_batch_size: 2
+directions_per_pass: 8
+directions_per_group: 8
+grow: null
+max_batch_size: null
+delay: 0
+replicas: 1
+threads_per_replica: 1
+gpus_per_replica: 0.0
+accelerator_type: null
+memory:
+  kind: resident
+  shards: 1
+  offload: none
+  nvme_path: null
+  max_tokens: null
+coordinator_node: head
+check_share: null
+stall_timeout: null
+eval_steps: null
+max_eval_samples: 200
+load_best_model_at_end: true
+save_steps: null
+save_total_limit: null
+compact: false
+snapshot_dir: null
+output_dir: .
+run_name: v11-calibrated
+metrics_port: 0
+report_to: none
+format: 11
+inherited: null

@@ -1,0 +1,114 @@
+model: "@MODEL@"
+revision: null
+from_adapter: null
+from_adapter_revision: null
+from_run: null
+from_run_step: null
+teacher: null
+teacher_revision: null
+dtype: float32
+layers: null
+quantization: null
+trust_remote_code: false
+trainable:
+  lora:
+    r: 2
+    lora_alpha: 16
+    target_modules:
+    - c_attn
+    freeze_a: false
+trainable_tokens: null
+task:
+  kind: reward
+  train: ../data/prompts.jsonl
+  eval: ../data/prompts-eval.jsonl
+  eval_share: null
+  split_by: prompt
+  score_trained_rows: false
+  accept: []
+  metrics: []
+  other_forms: []
+  max_length: 256
+  predict_whole_rows: true
+  functions_dir: inputs/code-4f801431dfce6b28
+  template: null
+  prompt: '{prompt}'
+  reward: pickled:variety
+  reward_weights: null
+  judge: null
+  tools: []
+  environment: null
+  max_turns: 8
+  max_reply_tokens: 512
+  response_template: null
+  tool_timeout: 60.0
+  max_new_tokens: 6
+  stop: []
+  temperature: 1.0
+  samples: 8
+  chat: false
+  chat_template: null
+  chat_template_kwargs: null
+  engine: transformers
+  engine_args: []
+  reward_timeout: 60.0
+  unsandboxed_code: false
+sites: null
+site_timeout: null
+site: null
+privacy: null
+objective: loss
+estimator: backprop
+optimizer: adamw
+loss: policy_gradient
+beta: null
+scale_rewards: none
+mask_truncated_completions: false
+learning_rate: 0.0004
+lr_scheduler_type: constant
+warmup_steps: 0.0
+warmup_ratio: 0.0
+adam_beta1: 0.5
+adam_beta2: 0.999
+adam_epsilon: 1.0e-08
+max_grad_norm: 1.0
+slope_bits: 2
+weight_decay: 0.0
+seed: 0
+max_steps: 3
+num_train_epochs: null
+expected_examples: null
+batch_size: 2
+per_pass_batch_size: 2
+grow: null
+max_batch_size: null
+delay: 0
+aggregation: mean
+backprop_blocks: null
+gradient_checkpointing: auto
+replicas: 1
+threads_per_replica: 1
+gpus_per_replica: 0.0
+accelerator_type: null
+memory:
+  kind: resident
+  shards: 1
+  offload: none
+  nvme_path: null
+  max_tokens: null
+coordinator_node: head
+check_share: null
+stall_timeout: null
+eval_steps: null
+max_eval_samples: 200
+load_best_model_at_end: true
+save_steps: null
+save_total_limit: null
+compact: false
+snapshot_dir: null
+output_dir: .
+run_name: v11-python
+metrics_port: 0
+report_to: none
+format: 11
+inherited: null
