@@ -21,8 +21,9 @@ _CPU_TOKENS = 1024
 _GPU_TOKENS = 8192
 """Tokens of a batch. On a CPU, more would no longer fit into its caches."""
 
-_FEW_TOKENS = 128
-"""Padding that costs about as much as a forward's start."""
+_CPU_PADDING = 32
+_GPU_PADDING = 1024
+"""Padding that costs about as much as another forward: a CPU reads the weights again, and a GPU waits for its host."""
 
 _MOST_LOGITS = 512
 """Positions of a batch that have all their logits."""
@@ -44,6 +45,7 @@ class Scorer:
         self._padding = padding
         self._forward = ModelLoss(network.model)
         self._tokens = _CPU_TOKENS if network.device.type == "cpu" else _GPU_TOKENS
+        self._most_padding = _CPU_PADDING if network.device.type == "cpu" else _GPU_PADDING
 
     def scores(self, questions: Sequence[Question]) -> list[torch.Tensor]:
         """Return each question's logits of its classes, or the mean log-likelihoods of its choices, on the CPU."""
@@ -95,7 +97,7 @@ class Scorer:
             logits += len(set(reading.positions))
             count = len(batch) + 1
             is_full = count * (width - shared) > self._tokens or count * width > _MOST_KEYS or logits > _MOST_LOGITS
-            if batch and (is_full or padding > _FEW_TOKENS * self._tokens // _CPU_TOKENS):
+            if batch and (is_full or padding > self._most_padding):
                 yield batch
                 batch = []
                 padding = 0
