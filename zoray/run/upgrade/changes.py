@@ -68,7 +68,7 @@ def upgrade(recorded: Mapping[str, Any], header: Header | None, stored_format: o
         changes["inherited.traits"] = [*(keys.get("inherited.traits") or ()), Trait.MERGED_ANSWERS.value]
         noise_keys = _noise_keys(header) if "privacy.epsilon" in keys and header else None
         changes["inherited.noise_keys"] = keys.get("inherited.noise_keys") or noise_keys
-    elif keys.get("trainable") == "head" and "privacy.epsilon" not in keys:
+    elif keys.get("trainable") in ("head", "core") and "privacy.epsilon" not in keys:  # a header says "core"
         changes["inherited.traits"] = [*(keys.get("inherited.traits") or ()), Trait.RANDOM_PROBE_ROWS.value]
         changes["inherited.noise_keys"] = None
     return changes
