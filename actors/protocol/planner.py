@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache, partial
 from itertools import cycle, takewhile
 
-from actors.protocol import assign, speeds
+from actors.protocol import assign, speeds, throughput
 from actors.protocol.guests import has_stand_in
 from actors.protocol.member import MOST_SWEPT_ROUNDS, Member, Status
 from actors.protocol.messages import Action, Item
@@ -170,17 +170,12 @@ class _Plan:
         return member.rounds_for(kind, 1) * seconds[name] + member.round_trip.margin
 
     def _handicap(self, items: list[Item], names: Sequence[str], seconds: dict[str, float]) -> float:
-        """Return how much sooner a pipeline must finish its first pass of a step than another its next one.
-
-        Each sweep fills the stages anew. With a delay, a pipeline that is left out gets the next step. So two of them
-        do better to take a step of two passes each, in turn, than to share every step.
-        """
-        delay = self._state.settings.delay
-        if not (delay and names and items and items[0].kind is Kind.PASS) or self._to_beat.keys() & items:
+        """Return the `throughput.handicap` of a step's passes, if none of them runs yet."""
+        state = self._state
+        if not (state.settings.delay and items and items[0].kind is Kind.PASS) or self._to_beat.keys() & items:
             return 0.0
-        share = math.ceil(len(self._state.settings_of(items[0]).committer.passes) * (1 + delay) / len(names))
-        rounds = min(share, *(self._state.members[name].stages for name in names)) - 1
-        return (rounds + 0.5) * min(seconds[name] for name in names) if rounds else 0.0
+        replicas = [throughput.Timed(state.members[name], seconds[name]) for name in names]
+        return throughput.handicap(replicas, len(state.settings_of(items[0]).committer.passes), state.settings.delay)
 
     def _add_busy(self, name: str, member: Member) -> None:
         """Note when a replica will be free, and by when another would have to finish its items to be of use."""

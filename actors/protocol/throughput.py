@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from bisect import bisect
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -60,22 +61,39 @@ def step_seconds(
     free = [0.0] * len(replicas)
     commits = [0.0] * (1 + delay)
     steps = _PLAYED_STEPS if delay else 1
+    later = handicap(replicas, passes, delay)
     for _ in range(steps):
-        ends, free = _planned(replicas, passes, [max(time, commits[-1 - delay]) for time in free])
+        ends, free = _planned(replicas, passes, [max(time, commits[-1 - delay]) for time in free], later)
         commits.append(max(ends[-1] + late_seconds, commits[-1]) + commit_seconds)
     return commits[-1] / steps
 
 
-def _planned(replicas: Sequence[Timed], passes: int, starts: Sequence[float]) -> tuple[list[float], list[float]]:
+def handicap(replicas: Sequence[Timed], passes: int, delay: int) -> float:
+    """Return how much sooner a pipeline must finish its first pass of a step than another its next one.
+
+    Each sweep fills the stages anew. With a delay, a pipeline that is left out gets the next step. So two of them do
+    better to take a step of two passes each, in turn, than to share every step.
+    """
+    if not (delay and replicas):
+        return 0.0
+    share = math.ceil(passes * (1 + delay) / len(replicas))
+    rounds = min(share, *(replica.member.stages for replica in replicas)) - 1
+    return (rounds + 0.5) * min(replica.seconds for replica in replicas) if rounds else 0.0
+
+
+def _planned(
+    replicas: Sequence[Timed], passes: int, starts: Sequence[float], later: float = 0.0
+) -> tuple[list[float], list[float]]:
     """Return when each of some passes ends, and when each replica is free again, if they can begin at `starts`."""
-    slots = [(starts[number] + replica.end_of(1), number, 1) for number, replica in enumerate(replicas)]
+    slots = [(starts[number] + replica.end_of(1) + later, number, 1) for number, replica in enumerate(replicas)]
     heapq.heapify(slots)
     ends: list[float] = []
     free = list(starts)
     while len(ends) < passes:
         end, number, count = slots[0]
+        end -= later if count == 1 else 0.0
         free[number] = end
         width = replicas[number].member.width
         ends += [end] * width
         heapq.heapreplace(slots, (starts[number] + replicas[number].end_of(count + width), number, count + width))
-    return ends[:passes], free
+    return sorted(ends)[:passes], free
