@@ -62,6 +62,7 @@ def upward_names(module: str, source: str) -> list[str]:
 def test_no_string_names_a_module_of_a_higher_layer() -> None:
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
+    del modules["zoray.user_code.moved"]  # a pickle may name any module, and its table says where that is today
     found = {module: upward_names(module, path.read_text("utf-8")) for module, path in modules.items()}
     assert {module: names for module, names in found.items() if names} == {}
 
