@@ -86,7 +86,7 @@ def _by_line(text: str) -> dict[int, list[tuple[_Definition, str]]]:
         pending: list[tuple[ast.AST, str]] = [(ast.parse(text), "")]
     for node, owner in pending:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            first, *_ = (*getattr(node, "decorator_list", ()), node)
+            first = node if isinstance(node, ast.Lambda) or not node.decorator_list else node.decorator_list[0]
             definitions.setdefault(first.lineno, []).append((node, owner))
         pending += [
             (child, node.name if isinstance(node, ast.ClassDef) else owner) for child in ast.iter_child_nodes(node)

@@ -71,6 +71,6 @@ def fill_dataclass(owner: type, state: tuple[Callable[[type, Any], object], Any,
     # `dataclass` has consumed the class's own defaults, but it takes the fields of a base as they are.
     inherited = ("__dataclass_fields__", "__dataclass_params__", "__post_init__")
     base = type("Fields", (), {name: getattr(owner, name) for name in inherited if hasattr(owner, name)})
-    twin = dataclasses.dataclass(**options)(type(owner.__name__, (base,), {}))
+    twin: type = dataclasses.dataclass(**options)(type(owner.__name__, (base,), {}))
     for name in methods:
         setattr(owner, name, vars(twin)[name])

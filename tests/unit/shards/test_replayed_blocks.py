@@ -73,12 +73,19 @@ def test_all_shards_go_on_eagerly_if_one_has_a_faulty_graph(tmp_path):
         assert len(shards) == 2 and all(faults[name] in shard["graphs' fault"] for shard in shards)
 
 
+GATHERED = [("zero3", "replayed")]
+TRAVELLING = [("streamed", "replayed"), ("pipeline", "replayed"), ("zero3", "no-room-for-all")]
+
+
 @pytest.mark.parametrize(
-    "method",
-    [pytest.param("policy gradient", marks=pytest.mark.slow), pytest.param("evolution", marks=pytest.mark.release)],
+    ("method", "cases"),
+    [
+        pytest.param("policy gradient", GATHERED, marks=pytest.mark.slow, id="gathered"),
+        pytest.param("policy gradient", TRAVELLING, marks=pytest.mark.release, id="travelling"),
+        pytest.param("evolution", GATHERED + TRAVELLING, marks=pytest.mark.release, id="evolution"),
+    ],
 )
-def test_tokens_are_replays_on_each_store(method, tmp_path):
-    cases = [(store, "replayed") for store in ("zero3", "streamed", "pipeline")] + [("zero3", "no-room-for-all")]
+def test_tokens_are_replays_on_each_store(method, cases, tmp_path):
     for case, shards in zip(cases, run(tmp_path, method, cases)[1], strict=True):
         for shard in shards:
             replayed = [token for token in shard["tokens"] if token["is replayed"]]
