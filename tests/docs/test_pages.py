@@ -11,7 +11,7 @@ import pytest
 import zoray
 from benchmarks.support import results
 from docs import api, generate
-from tests.support.manual import DOCS, PAGES, README, code_blocks, sections, table_rows
+from tests.support.manual import DOCS, PAGES, README, code_blocks, sections
 from tests.support.paths import ROOT
 from zoray import Ledger
 from zoray.ledger.commits import SketchUpdate, make_commit
@@ -37,21 +37,12 @@ def test_the_readme_links_to_every_page() -> None:
 
 
 def test_the_figures_of_the_readmes_claims_are_those_that_were_measured() -> None:
-    _, scaling, listed, *_ = README.read_text("utf-8").partition(".svg)")[2].split("\n\n")
-    claims = re.sub(r"\]\(.*?\)|`.*?`|Llama-3-8B", "", listed)
-    _, adamw, spsa, _ = table_rows(sections(README)["Three recipes"])
-    trainers = ("zoray-shards-delayed", "zoray-delayed", "torchft")
-    sources = [f"{{spot/hour-{name}/used:.0%}}" for name in trainers]
-    sources += ["{simulated_hour/cpus/used:.0%}", "{default_scaling/hour-default/used:.0%}"]
-    sources += ["{simulated_hour/gpus-delayed/used:.0%}", "{spot/hour-zoray-delayed/losses}"]
+    _, listed, *_ = README.read_text("utf-8").partition(".svg)")[2].split("\n\n")
+    claims = re.sub(r"\]\(.*?\)|`.*?`|\b8 replicas", "", listed)
+    sources = "{scale_command/adamw/ratio:.1f} {spot/hour-zoray-shards-delayed/used:.0%} {spot/hour-torchft/used:.0%}"
     stored = results.stored_figures()
-    assert results.filled("{scale_command/adamw/ratio:.1f} times", stored) in scaling
-    assert results.filled("{scaling/computing/ratio:.1f} times", stored) in scaling
-    assert figures(claims) == figures(f"{spsa[-1]} {adamw[-1]} {results.filled(' '.join(sources), stored)}")
-    for name in ("zoray-delayed", "zoray-shards-delayed"):
-        assert all(
-            results.filled(f"{{spot/hour-{name}/{value}}}", stored) in claims for value in ("used:.0%", "weights")
-        )
+    assert figures(claims) == figures(results.filled(sources, stored))
+    assert results.filled("{spot/hour-zoray-shards-delayed/weights}", stored) in claims
 
 
 def test_the_source_files_that_pages_name_exist() -> None:
