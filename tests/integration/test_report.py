@@ -21,6 +21,7 @@ def report(*words):
 
 def test_the_report_compares_steps_with_trls(tmp_path):
     tokenizer = AutoTokenizer.from_pretrained(ROOT / "tests" / "model")
+    tokenizer.chat_template = "{% for message in messages %}{{ message['content'] }}{% endfor %}"
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     torch.manual_seed(0)
     LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(tmp_path)
