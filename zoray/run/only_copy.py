@@ -92,7 +92,7 @@ def secure(folder: str, snapshots: str, step: int, digest: str, confirm: Callabl
         _copy(source, target)
         weights = _checked_weights(target, step, digest)
     if not stores.is_uri(target):
-        _sync_folders(Path(target))
+        stores.flush_folders([Path(target), *Path(target).parents[:2]])
     return weights
 
 
@@ -207,12 +207,3 @@ def _copy(source: str, target: str) -> None:
                 os.link(local / name, staging / name)  # snapshots are replaced by renaming, and never changed in place
             except OSError:
                 shutil.copyfile(local / name, staging / name)
-
-
-def _sync_folders(snapshot: Path) -> None:
-    for folder in (snapshot, *snapshot.parents[:2]):
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            stores.flush_to_disk(descriptor)
-        finally:
-            os.close(descriptor)

@@ -307,6 +307,16 @@ def flush_to_disk(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def flush_folders(folders: Iterable[Path]) -> None:
+    """Return once the names in some folders would outlast a power failure."""
+    for folder in folders:
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            flush_to_disk(descriptor)
+        finally:
+            os.close(descriptor)
+
+
 def delete(path: str, proof: Proof) -> None:
     """Delete a file or a folder, if it exists. What S3 denies to delete stays, with a warning."""
     with _connected(path) as client:

@@ -42,7 +42,7 @@ from zoray.ledger.store.lock import Lock, Owner, Term
 from zoray.ledger.store.mail import FolderMailboxes, Mailboxes
 from zoray.system import direct_http, presence, strict_json
 from zoray.system.deleting import Proof, draft_in, remove_file, remove_tree, start_of
-from zoray.system.files import close_to_others, flush_to_disk, make_folder, nearest_existing, new_files
+from zoray.system.files import close_to_others, flush_folders, flush_to_disk, make_folder, nearest_existing, new_files
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 
@@ -285,12 +285,7 @@ class FolderStore(RunStore):
                 self.mailboxes().remove([f"{name}.json", f"{name}.reply"])
 
     def _sync_folders(self, name: str) -> None:
-        for parent in Path(name).parents:
-            fd = os.open(self.path / parent, os.O_RDONLY)
-            try:
-                flush_to_disk(fd)
-            finally:
-                os.close(fd)
+        flush_folders(self.path / parent for parent in Path(name).parents)
 
 
 class _LogHandler(logging.FileHandler):
