@@ -161,17 +161,13 @@ class RoundedSlopes:
     scales: bytes = field(repr=False)
     packed: bytes = field(repr=False)
 
-    def encode(self) -> bytes:
-        """Return this part of the record."""
-        return b"".join(self.pieces())
-
     def pieces(self) -> list[bytes]:
-        """Return the same without copying the slopes."""
+        """Return this part of the record, without copying the slopes."""
         return [bytes([self.bits]), self.scales, self.packed]
 
     @staticmethod
     def decode(data: bytes | memoryview) -> RoundedSlopes:
-        """Return the slopes that `encode` has written. They are not checked yet."""
+        """Return the slopes in the joined `pieces`. They are not checked yet."""
         bits = int.from_bytes(data[:1])
         blocks = (len(data) - 1) // (1 + SLOPE_BLOCK * bits // 8)
         return RoundedSlopes(bits, bytes(data[1 : 1 + blocks]), bytes(data[1 + blocks :]))

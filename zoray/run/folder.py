@@ -37,7 +37,7 @@ from zoray.errors import ConfigError, LedgerError, RunError
 from zoray.ledger.evaluation import Metric
 from zoray.ledger.log import Ledger
 from zoray.ledger.store import open_store
-from zoray.ledger.store.base import CONFIG, LOG, STATE, TOKEN
+from zoray.ledger.store.base import CONFIG, LOG, TOKEN
 from zoray.ledger.store.base import StorageError as StorageError
 from zoray.ledger.store.base import storage_error as storage_error
 from zoray.ledger.store.folder import FolderStore
@@ -82,8 +82,8 @@ class RunFolder:
     Attributes:
         address: Path or URI of the run: `output_dir`, a slash, and its `name`.
         config_name: Name of the file from which the configuration is read.
-        path, config_path, ledger, snapshots, log, state_path, token_path: Paths of the folder, and of the files that
-            this module's docstring lists. A run in a bucket does not have these attributes.
+        path, config_path, ledger, snapshots, log, token_path: Paths of the folder, and of the files that this
+            module's docstring lists. A run in a bucket does not have these attributes.
     """
 
     def __init__(self, path: Path | str) -> None:
@@ -94,7 +94,6 @@ class RunFolder:
             self.ledger = self.path / "ledger"
             self.snapshots = self.path / "snapshots"
             self.log = self.path / LOG
-            self.state_path = self.path / STATE
             self.token_path = self.path / TOKEN
         self.config_name = CONFIG
         self._salvages = False

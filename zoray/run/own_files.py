@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from zoray.ledger.store.base import RUN_ID
-from zoray.ledger.store.lock import Lock
 from zoray.ledger.store.objects import PROBE, Objects
 from zoray.run.folder import RunFolder, Table, storage_error
 from zoray.system import files as stores
@@ -89,7 +88,7 @@ def remove_snapshot(place: str, proof: Proof) -> None:
         stores.delete(f"{place}/{name}", proof)
 
 
-def remove_run(folder: RunFolder, lock: Lock | None = None) -> None:
+def remove_run(folder: RunFolder) -> None:
     """Delete a run that has no snapshots elsewhere, but not the files that a user has put into its folder.
 
     Raises:
@@ -103,7 +102,7 @@ def remove_run(folder: RunFolder, lock: Lock | None = None) -> None:
         if listing.others:
             listing.remove(sorted(listing.own, key=lambda path: path == RUN_ID), proof)
         else:
-            folder.store.delete(lock)
+            folder.store.delete()
     except OSError as error:
         raise storage_error(error, folder.path) from error
 

@@ -196,7 +196,7 @@ def _series(folder: RunFolder, end: int) -> dict[str, dict[int, float]]:
 
 
 def _comparable_losses(evaluations: Iterable[dict[str, Any]], end: int) -> dict[int, float]:
-    rows = [row for row in comparable_rows(filter(_may_be_best, evaluations)) if 0 < row["step"] <= end]
+    rows = [row for row in comparable_rows(evaluations) if 0 < row["step"] <= end]
     comparable = [row for row in rows if rows[-1].get("data") or row["count"] == rows[-1]["count"]]
     return {int(row["step"]): _ranked_loss(row) for row in comparable}
 

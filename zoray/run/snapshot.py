@@ -43,7 +43,6 @@ from zoray.run.retention import (
     snapshot_place,
     snapshot_steps,
 )
-from zoray.run.retention import is_complete as is_complete
 from zoray.spsa.directions import ParamSpec
 from zoray.spsa.update.digest import tensor_digest
 from zoray.spsa.update.reference import Shard

@@ -16,6 +16,7 @@ from tests.support.replicas import new_replica
 from zoray.ledger.commits import make_commit
 from zoray.model.replica import Replica
 from zoray.run import snapshot
+from zoray.run.retention import is_complete
 from zoray.system import files as stores
 
 
@@ -58,7 +59,7 @@ def test_a_hang_holds_neither_the_replica_nor_the_end(tmp_path, monkeypatch, cap
     monkeypatch.setattr(stores, "_FOLDER_TIMEOUTS", stores.Timeouts(listing=60.0, flush=60.0, write=60.0))
     thawed.set()
     uploads._upload._thread.join()
-    assert snapshot.is_complete(folder, 1) == is_whole
+    assert is_complete(folder, 1) == is_whole
     assert snapshot.load_newest(folder, new_replica(), agreed) == (b"\1" if is_whole else None)
 
     uploads.save(is_last=False)
@@ -81,7 +82,7 @@ def test_a_slow_folder_is_waited_for(tmp_path, monkeypatch, caplog):
     replica = new_replica()
     advance(replica)
     snapshot.Uploads(str(tmp_path), replica, keep=2).save(is_last=True)
-    assert clock.now > 2 * snapshot._STALL_SECONDS and snapshot.is_complete(str(tmp_path), 1) and not caplog.messages
+    assert clock.now > 2 * snapshot._STALL_SECONDS and is_complete(str(tmp_path), 1) and not caplog.messages
 
 
 def test_a_process_without_memory_for_a_thread_fails_only_that_snapshot(tmp_path, monkeypatch):
@@ -92,7 +93,7 @@ def test_a_process_without_memory_for_a_thread_fails_only_that_snapshot(tmp_path
         patch.setattr(snapshot, "_THREAD_BYTES", 1 << 60)
         uploads.save(is_last=False)
     uploads.save(is_last=True)
-    assert snapshot.is_complete(str(tmp_path), 1)
+    assert is_complete(str(tmp_path), 1)
 
 
 def test_a_new_replica_does_without_a_folder_that_hangs(tmp_path, monkeypatch, caplog, thawed):

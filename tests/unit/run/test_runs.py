@@ -73,7 +73,7 @@ def test_the_state_is_what_was_written_last(tmp_path: Path) -> None:
     for state in ({"status": "running"}, {"status": "done"}):
         folder.write_state(state)
         assert folder.read_state() == state
-    folder.state_path.write_bytes(b'{"status": "ru')
+    (folder.path / "state.json").write_bytes(b'{"status": "ru')
     assert folder.read_state() == {}
 
 

@@ -22,6 +22,7 @@ from zoray.ledger.commits import make_commit
 from zoray.ledger.log import Ledger
 from zoray.model.replica import Replica
 from zoray.run import snapshot
+from zoray.run.retention import is_complete
 from zoray.run.snapshot import Agreed, load_newest, replay
 from zoray.system import files as stores
 from zoray.system.deleting import Proof
@@ -188,7 +189,7 @@ def test_a_run_that_compacts_leaves_no_snapshot_out_for_an_upload(ledger, tmp_pa
         replica.apply(commit)
         uploads.save(is_last=False)
     uploads.finish()
-    assert all(snapshot.is_complete(folder, step) for step in (1, 2, 3))
+    assert all(is_complete(folder, step) for step in (1, 2, 3))
 
 
 def test_a_frozen_store_costs_only_snapshots(ledger, tmp_path, monkeypatch, caplog):
