@@ -49,7 +49,7 @@ class SerialAwaits:
                 is_for_each = completions / 2 < count <= completions or count % completions == 0
                 has_timed_out = isinstance(interruption, asyncio.CancelledError)
                 if count >= _FEWEST_TURNS and (is_for_each or has_timed_out) and not is_concurrent:
-                    self.place = f"line {line}, in {waiter.__qualname__.removesuffix('.<locals>.<listcomp>')}"
+                    self.place = f"line {line}, in {waiter.__qualname__}"
 
 
 def _count(coroutine: Any, turns: Counter[tuple[Any, int]], awaited: dict[Any, object]) -> None:
