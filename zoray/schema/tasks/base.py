@@ -10,11 +10,9 @@ from pydantic import ValidationError, ValidationInfo, field_validator, model_val
 
 from zoray.ledger.evaluation import LOSS, Metric
 from zoray.schema.engines import EngineRules
-from zoray.schema.estimators import RecipeRules
 from zoray.schema.prompt import columns, optional_columns, syntax_error
 from zoray.schema.section import Section, check_paths, invalid, key
 from zoray.schema.templates import TEMPLATES
-from zoray.spsa.methods.base import Method
 from zoray.system.sandbox import require_sandbox
 from zoray.user_code.functions import import_function
 
@@ -57,22 +55,6 @@ class RunKeys(Protocol):
         """Return the name of what the run minimizes."""
 
     @property
-    def method(self) -> str:
-        """Return the name of the run's SPSA method."""
-
-    @property
-    def method_rule(self) -> Method:
-        """Return the method that `method` names."""
-
-    @property
-    def estimator(self) -> str:
-        """Return the name of the run's estimator."""
-
-    @property
-    def recipe_rules(self) -> RecipeRules:
-        """Return the rules of the run's estimator."""
-
-    @property
     def engine_rule(self) -> EngineRules:
         """Return the rules of what runs the model."""
 
@@ -87,10 +69,6 @@ class RunKeys(Protocol):
     @property
     def hides_data(self) -> bool:
         """Return whether the run has sites or privacy."""
-
-    @property
-    def has_adapter(self) -> bool:
-        """Return whether the base weights are frozen."""
 
     @property
     def reward_names(self) -> tuple[str, ...]:
