@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from zoray.run_file.recipe_choice import ADAMW, CALIBRATED, recipe_of
-from zoray.run_file.yaml12 import Document
+from zoray.run_file.yaml12 import Document, locate
 from zoray.schema.conflicts import CONFLICTS
 from zoray.schema.features import Feature
 from zoray.schema.run import RunConfig
@@ -119,7 +119,7 @@ def _changed(change: _Change, document: Document) -> dict[str, Any]:
     """Return the file's keys after a change, without those that then do not apply."""
     data = deepcopy(document.data)
     for key, value in change.items():
-        section, name = _section(data, key)
+        section, name = locate(data, key.split("."))
         section[name] = value
     unused = unused_keys(data)
     return {key: value for key, value in data.items() if key not in unused and value is not None}
@@ -138,23 +138,15 @@ def _written(keys: list[str], document: Document) -> list[str]:
     written = []
     for key in keys:
         path = tuple(key.split("."))
-        section, name = _section(document.data, key)
+        section, name = locate(document.data, path)
         is_overridden = any(given[0] == path[0] and name in text for given, text in document.overrides.items())
         if section.get(name) is not None and (is_overridden or any(at[: len(path)] == path for at in document.lines)):
             written.append(key)
     return written
 
 
-def _section(data: dict[str, Any], key: str) -> tuple[dict[str, Any], str]:
-    """Return the section that has a dotted key, and the key's name in it."""
-    *outer, name = key.split(".")
-    for part in outer:
-        data = data[part] if isinstance(data.get(part), dict) else {}
-    return data, name
-
-
 def _shown(key: str, document: Document) -> str:
-    section, name = _section(document.data, key)
+    section, name = locate(document.data, key.split("."))
     value = document.written.get(key, section[name])
     return f"`{key}`" if isinstance(value, dict) else f"`{key}: {_as_yaml(value)}`"
 

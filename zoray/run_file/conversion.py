@@ -20,7 +20,7 @@ from zoray.run_file.other_trainers.source import Advice, GivenKeys, Rule, is_on,
 from zoray.run_file.other_trainers.table import RULES, VALUE_RULES, advise, follow, rule_for, write
 from zoray.run_file.other_trainers.zeroth_order import rule_in_context
 from zoray.run_file.validation_errors import is_ours
-from zoray.run_file.yaml12 import Document, Keys, read_document
+from zoray.run_file.yaml12 import Document, Keys, locate, read_document
 from zoray.schema.backprop import OPTIMIZERS
 from zoray.schema.run import RunConfig
 from zoray.user_code.functions import has_module
@@ -207,10 +207,7 @@ def _defaults(source: GivenKeys, data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _has(data: dict[str, Any], dotted: str) -> bool:
-    *sections, name = dotted.split(".")
-    section = mapping(data)
-    for outer in sections:
-        section = mapping(section.get(outer))
+    section, name = locate(data, dotted.split("."))
     return name in section
 
 

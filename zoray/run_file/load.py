@@ -26,7 +26,7 @@ from zoray.run_file.recognize import fill_in_stand_ins, recognize
 from zoray.run_file.row_length import keys_for_cluster
 from zoray.run_file.uploads import INPUTS, follow_upload
 from zoray.run_file.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
-from zoray.run_file.yaml12 import Document, Keys, dump_yaml, parse, read_document
+from zoray.run_file.yaml12 import Document, Keys, dump_yaml, locate, parse, read_document
 from zoray.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray.schema.fixed import fixed_keys
 from zoray.schema.replica_keys import SourceKeys
@@ -439,13 +439,11 @@ def _open_trainable(data: dict[str, Any], keys: Keys) -> Keys:
 
 def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
     """Make the path at `keys` absolute if it exists in one of the folders."""
-    *sections, name = keys
-    for section in sections:
-        data = data[section] if isinstance(data.get(section), dict) else {}
-    if isinstance(data.get(name), list):
-        data[name] = [_absolute(element, folders) for element in data[name]]
-    elif name in data:
-        data[name] = _absolute(data[name], folders)
+    section, name = locate(data, keys)
+    if isinstance(section.get(name), list):
+        section[name] = [_absolute(element, folders) for element in section[name]]
+    elif name in section:
+        section[name] = _absolute(section[name], folders)
 
 
 def _absolute(value: Any, folders: Sequence[Path]) -> Any:

@@ -16,7 +16,7 @@ from typing import Any
 
 from zoray.errors import ConfigError
 from zoray.run_file.uploads import with_texts
-from zoray.run_file.yaml12 import Document, Keys
+from zoray.run_file.yaml12 import Document, Keys, locate
 from zoray.schema.tasks.chat import is_jinja
 from zoray.system.files import exists, is_uri
 
@@ -60,10 +60,8 @@ def _sections(data: dict[str, Any], inputs: Sequence[Keys]) -> Iterator[tuple[Ke
     sites = data["sites"] if isinstance(data.get("sites"), dict) else {}
     of_sites: list[Keys] = [("sites", site, name) for site in sites for name in ("train", "eval")]
     for keys in (*inputs, *of_sites, *_OUTPUTS):
-        section = data
-        for name in keys[:-1]:
-            section = section[name] if isinstance(section.get(name), dict) else {}
-        if keys[-1] in section:
+        section, name = locate(data, keys)
+        if name in section:
             yield keys, section
 
 

@@ -149,6 +149,14 @@ class Document:
         self.spellings = {known: text for known, text in self.spellings.items() if known[: len(keys)] != keys}
 
 
+def locate(data: dict[str, Any], keys: Sequence[str]) -> tuple[dict[str, Any], str]:
+    """Return the section that has a key, and the key's name in it. A missing section is an empty dict."""
+    *outer, name = keys
+    for part in outer:
+        data = data[part] if isinstance(data.get(part), dict) else {}
+    return data, name
+
+
 def read_document(file: Path) -> Document:
     """Parse a file that holds a mapping. Raise `ConfigError` as `parse` does, or if it is unreadable or no mapping."""
     document = _parsed(_read_text(file), str(file))
