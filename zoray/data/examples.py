@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -52,10 +51,6 @@ class Examples:
 
     A part is fetched from the run and checked when it is first needed.
 
-    Args:
-        path: The index's file in the cache.
-        index, cache: The index and its cache, if the caller has them.
-
     Attributes:
         digest: SHA-256 (hex) of all examples.
         column_names: The names of their columns.
@@ -65,12 +60,9 @@ class Examples:
         cut: Number of examples that have lost a part of their text.
     """
 
-    def __init__(self, path: Path, index: Index | None = None, cache: Cache | None = None) -> None:
-        index = index or Index.parse(path.read_bytes())
-        if index is None:
-            raise DataError("This is no index of tokenized data.", where=str(path))
+    def __init__(self, index: Index, cache: Cache) -> None:
         self._index = index
-        self._cache = cache or Cache(path.parent)
+        self._cache = cache
         self.digest = index.digest
         self.column_names = index.columns
         self.warnings = index.warnings
@@ -230,7 +222,7 @@ def open_examples(
     """
     cache = cache or Cache(cache_root() / "tokenized" / fingerprint, FOLDER_MODE)
     with _writing(cache):
-        return Examples(cache.index_path, cache.open(make, warnings), cache)
+        return Examples(cache.open(make, warnings), cache)
 
 
 @contextmanager

@@ -30,7 +30,6 @@ from zoray.system.cpus import logical_cpus
 from zoray.system.devices import free_host_bytes
 from zoray.system.files import File
 from zoray.system.progress import Ticker, count_line
-from zoray.system.progress import progress as progress
 
 _CHUNK_ROWS = 1024
 
@@ -104,7 +103,7 @@ def in_processes(job: Job, pieces: Iterator[Piece]) -> Iterator[bytes]:
 
 
 def encode_all(
-    encode: Encode | Job,
+    job: Job,
     rows: Iterator[Row],
     name: str,
     spread: Spread = in_processes,
@@ -118,7 +117,6 @@ def encode_all(
         cache: Place of the drafts. Rows that have one are read again, for their warnings, but not tokenized.
         files: All files of the data set, for the share in progress lines.
     """
-    job = encode if isinstance(encode, Job) else Job(encode)
     reader = _Reader(rows, job.form, files)
     ticker = Ticker()
     row_count = token_count = 0

@@ -29,7 +29,6 @@ from zoray.data.tokens import Example
 from zoray.errors import DataError, ModelError, shorten
 from zoray.ledger.header import Prompting
 from zoray.privacy.rows import HASH_BYTES, RowHashes
-from zoray.schema.section import Paths
 from zoray.schema.sites import data_section
 from zoray.system.files import File, resolved, shown
 from zoray.system.progress import with_progress
@@ -160,7 +159,7 @@ class PrivateRows:
         self._units: set[bytes] = set()
         self._rows_with_units = bytearray()
 
-        files = self._find(config.task.train, held_out=False)
+        files = find_files(config.task.train)
         by_file = self._read(files, self._unit)
         self.hashes = RowHashes.joined(by_file.values())
         self.files = RowHashes(b"".join(_hash(rows.digest) for rows in by_file.values() if len(rows) > 1))
@@ -169,7 +168,7 @@ class PrivateRows:
         if not self._unit:  # a unit has one clip, however often its rows are read
             self._find_repeats(files, by_file)
         if config.task.eval is not None:
-            self._compare_held_out(self._read(self._find(config.task.eval, held_out=True), None), by_file)
+            self._compare_held_out(self._read(find_files(config.task.eval, held_out=True), None), by_file)
 
     @property
     def summary(self) -> str:
@@ -181,9 +180,6 @@ class PrivateRows:
         """Raise the first of `faults`."""
         if self.faults:
             raise self.faults[0]
-
-    def _find(self, path: Paths, held_out: bool) -> list[File]:
-        return find_files(path, held_out=held_out)
 
     def _read(self, files: list[File], unit: str | None) -> dict[str, RowHashes]:
         """Return the rows of each file by its path, and note their units."""

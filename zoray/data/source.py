@@ -16,7 +16,6 @@ from statistics import median_high
 from typing import Any
 
 from zoray.data.cells import as_text, is_blank, sole_item
-from zoray.data.labels import number_of_label
 from zoray.data.readers import columnar
 from zoray.data.readers.bad_rows import keeping_bad_rows
 from zoray.data.readers.columns import (
@@ -53,7 +52,7 @@ from zoray.system import files as stores
 from zoray.system.files import File
 from zoray.upload_names import with_submitted_names
 
-__all__ = ["CONTINUED", "Cells", "Row", "class_names", "find_column", "find_files", "number_of_label", "read_rows"]
+__all__ = ["CONTINUED", "Cells", "Row", "class_names", "find_column", "find_files", "read_rows"]
 
 Row = tuple[Cells, str]
 """A row's cells by column, and its place for messages."""

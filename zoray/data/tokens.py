@@ -25,7 +25,7 @@ Example = Mapping[str, Sequence[int]]
 _CHARACTERS_PER_TOKEN = 32
 """Upper bound on the mean number of characters per token in any text."""
 
-_LEAD = "\ue000"
+LEAD = "\ue000"
 """A private-use character, which merges with no other. It takes the space that SentencePiece puts before a text."""
 
 _BATCH_CHARACTERS = 1 << 16
@@ -252,7 +252,7 @@ def lead_of(tokenizer: PreTrainedTokenizerBase, prompt: str, tokens: list[int]) 
 
 def _continued(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Return the tokens of a text that follows others, without the space that SentencePiece puts before it."""
-    lead, both, alone = token_ids(tokenizer, [_LEAD, _LEAD + text, text])
+    lead, both, alone = token_ids(tokenizer, [LEAD, LEAD + text, text])
     return both[len(lead) :] if both[: len(lead)] == lead and both[len(lead) :] else alone
 
 
@@ -382,9 +382,9 @@ class ChatTokenizer:
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         self._tokenizer = tokenizer
-        lead, word, both = token_ids(tokenizer, [_LEAD, "a", _LEAD + "a"])
+        lead, word, both = token_ids(tokenizer, [LEAD, "a", LEAD + "a"])
         adds_space = both[: len(lead)] == lead and both[len(lead) :] not in (word, [])
-        self._lead = _LEAD if adds_space else ""
+        self._lead = LEAD if adds_space else ""
         self._lead_tokens = len(lead) if adds_space else 0
 
     def examples(self, texts: Sequence[tuple[Rendered, str]], max_length: int) -> Iterator[Example]:

@@ -64,14 +64,16 @@ def test_the_share_of_tokenized_data_advances_over_all_files(suffix, tmp_path, m
 
 @pytest.mark.usefixtures("in_processes")
 def test_other_processes_do_the_work() -> None:
-    examples = parallel.encode_all(lambda rows: ({"tokens": [os.getpid()]} for _ in rows), iter([({}, "")] * 9), "a")
+    job = parallel.Job(lambda rows: ({"tokens": [os.getpid()]} for _ in rows))
+    examples = parallel.encode_all(job, iter([({}, "")] * 9), "a")
     assert [example["tokens"] == [os.getpid()] for example in examples] == [True] * 3 + [False] * 6
 
 
 @pytest.mark.usefixtures("in_processes")
 def test_no_process_starts_for_a_short_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 2)
-    examples = parallel.encode_all(lambda rows: ({"tokens": [os.getpid()]} for _ in rows), iter([({}, "")] * 9), "a")
+    job = parallel.Job(lambda rows: ({"tokens": [os.getpid()]} for _ in rows))
+    examples = parallel.encode_all(job, iter([({}, "")] * 9), "a")
     assert [list(example["tokens"]) for example in examples] == [[os.getpid()]] * 9
 
 

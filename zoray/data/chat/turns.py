@@ -326,7 +326,7 @@ def thinking_turns(turns: Sequence[Turn], source: str) -> set[int]:
     return {index for indices in thinking for index in indices}
 
 
-def chat_error(what: str, place: str, advice: str = "See docs/data.md for the forms of chats.") -> DataError:
+def chat_error(what: str, place: str, advice: str) -> DataError:
     """Return the error for a malformed chat."""
     return DataError(what, where=place, advice=advice)
 

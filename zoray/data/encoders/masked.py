@@ -14,7 +14,7 @@ from zoray.data.encoders.choices import around_mask, prompt_with_examples
 from zoray.data.encoders.refusals import setting
 from zoray.data.labels import number_of_label
 from zoray.data.source import Row
-from zoray.data.tokens import CHUNK, Example, clipped, clipped_prompt, require_unicode, token_ids
+from zoray.data.tokens import CHUNK, LEAD, Example, clipped, clipped_prompt, require_unicode, token_ids
 from zoray.errors import ConfigError, ModelError
 from zoray.schema.prompt import ENVIRONMENT, MASK
 from zoray.schema.tasks.supervised import LabelWordsTask
@@ -22,9 +22,6 @@ from zoray.system.files import File
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-_LEAD = "\ue000"
-"""A private-use character, which merges with no other. After it, a word has the tokens that it has within a text."""
 
 
 class MaskedEncoder(Encoder[LabelWordsTask]):
@@ -148,7 +145,7 @@ class MaskedEncoder(Encoder[LabelWordsTask]):
     def _word_tokens(self, space: str) -> list[int]:
         """Return the token of each label word, as it is spelled after `space`."""
         words = list(self.task.label_words.values())
-        lead, *rows = token_ids(self.tokenizer, [_LEAD, *(f"{_LEAD}{space}{word.strip()}" for word in words)])
+        lead, *rows = token_ids(self.tokenizer, [LEAD, *(f"{LEAD}{space}{word.strip()}" for word in words)])
         word_of: dict[int, str] = {}
         for word, row in zip(words, rows, strict=True):
             tokens = row[len(lead) :] if row[: len(lead)] == lead else [self.tokenizer.unk_token_id]
