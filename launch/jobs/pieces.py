@@ -24,12 +24,12 @@ class Piece(NamedTuple):
 
     Attributes:
         name: Its path within the reply's folder.
-        lines: Its number of lines, with a last one that has no line feed. None if the head has not counted them.
+        lines: Its number of lines, with a last one that has no line feed.
     """
 
     name: str
     size: int
-    lines: int | None = None
+    lines: int
 
 
 def split(file: Path, folder: Path, prefix: str, piece_bytes: int) -> list[Piece]:
@@ -58,8 +58,8 @@ def download(server: JobServer, job: Job, folder: str, piece: Piece, write: Call
     line_start = 0
 
     def new_chunks() -> Iterator[bytes]:
-        position = line_start if piece.lines else 0
-        lines = piece.lines - whole_lines if piece.lines and whole_lines else -1
+        position = line_start
+        lines = piece.lines - whole_lines if whole_lines else -1
         with server.open_file(job, f"{folder}/{piece.name}", timeout=60, lines=lines) as stream:
             while chunk := stream.read(_CHUNK):
                 position += len(chunk)
