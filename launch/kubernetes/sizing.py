@@ -12,7 +12,7 @@ from zoray.plurals import counted
 from zoray.schema import RunConfig
 from zoray.step.loading.dry_run import dry_run, why_no_dry_run
 from zoray.step.loading.memory_plan import needs
-from zoray.step.loading.shapes import Shapes, shapes_of
+from zoray.step.loading.shapes import Shapes
 from zoray.step.recipe import make_recipe
 
 GPU = "nvidia.com/gpu"
@@ -82,16 +82,8 @@ def known_traffic(config: RunConfig, shapes: Shapes | None, replicas: int | None
     return Traffic.of(config, shapes, replicas) if is_known else Traffic(0, 0)
 
 
-def worker_memory(
-    config: RunConfig, pods_per_replica: int = 1, shapes: Shapes | None = None, traffic: Traffic | None = None
-) -> str:
-    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes.
-
-    Without `traffic`, it reads the model's shapes itself.
-    """
-    if traffic is None:
-        shapes = None if why_no_dry_run(config, may_run_remote_code=True) else shapes_of(config.model_keys)
-        traffic = known_traffic(config, shapes, None)
+def worker_memory(config: RunConfig, pods_per_replica: int, shapes: Shapes | None, traffic: Traffic) -> str:
+    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
     replicas = _sharing(config, pods_per_replica) / pods_per_replica
     if shapes is None:
         memory = UNKNOWN_MEMORY

@@ -16,8 +16,6 @@ from launch.policy import policy_of
 from launch.runtime.volume import Storage
 from zoray.errors import ConfigError, ModelError, ResourceError
 from zoray.model.weights.heads import default_names
-from zoray.run.folder import RunFolder
-from zoray.run.snapshot_owner import take_for_new_run
 from zoray.schema import RunConfig
 from zoray.schema.prompt import columns
 from zoray.schema.section import listed
@@ -134,11 +132,6 @@ def check_prompt(prompt: str, needs_columns: bool) -> None:
         raise ConfigError(what, where="task.prompt", advice="Write columns in braces: '{question} Answer:'.")
 
 
-def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
-    """Reserve the run's folder in `snapshot_dir`, or raise RunError if that cannot be written or is another run's."""
-    take_for_new_run(folder, config)
-
-
 def check_machine(config: RunConfig) -> None:
     """Look for the run's libraries, a free port and enough memory, if it will use this machine.
 
@@ -180,7 +173,7 @@ def replicas_in_host_memory(config: RunConfig, most: int) -> int:
     return max(1, min(most, free_host_bytes() // per_replica))
 
 
-def check_port(port: int, where: str = "metrics_port") -> None:
+def check_port(port: int) -> None:
     """Raise ResourceError if another process listens on a port. Port 0 is any free one."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -189,7 +182,7 @@ def check_port(port: int, where: str = "metrics_port") -> None:
         except OSError as error:
             advice = "choose another port, or 0 for any free one"
             fault = "not allowed for this user" if isinstance(error, PermissionError) else "already in use"
-            raise ResourceError(f"Port {port} is {fault}.", where=where, advice=advice) from error
+            raise ResourceError(f"Port {port} is {fault}.", where="metrics_port", advice=advice) from error
 
 
 def _check_disk(config: RunConfig, shapes: Shapes) -> None:

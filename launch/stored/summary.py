@@ -112,7 +112,7 @@ def stored_overview(folder: RunFolder, status: RunStatus) -> dict[str, str | Non
     return overview(folder, status.progress, stored_keys(folder) if status.progress.max_steps else {})
 
 
-def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None) -> dict[str, Any]:
+def as_listed(folder: RunFolder, status: RunStatus) -> dict[str, Any]:
     """Return a stored run's status with the flat keys that `zoray list --json` and `zoray status --json` print."""
     evaluation = folder.last("evaluations") or {}
     return {
@@ -125,7 +125,7 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
         **{name: getattr(status.progress, name) for name in _LISTED},
         **{f"held_out_{name}": evaluation.get(name) for name in ("step", "loss", "accuracy")},
         "held_out_metrics": {sums.name: sums.mean for sums in metrics_in(evaluation)},
-        "adapter_only": bool(status.progress.max_steps) and (known or outline(folder)).adapter_only,
+        "adapter_only": bool(status.progress.max_steps) and outline(folder).adapter_only,
         **stored_overview(folder, status),
     }
 

@@ -23,7 +23,7 @@ from launch.policy import policy_of
 from launch.results.parent import release_parents, take_parent
 from launch.runtime.cluster import connect, describe_connect, importing_ahead
 from launch.runtime.gpus import RunFileHere
-from launch.runtime.preflight import check_inputs, check_machine, check_snapshots
+from launch.runtime.preflight import check_inputs, check_machine
 from launch.runtime.signals import STOPPED, leaving_with_own_ray, on_signal
 from launch.runtime.threads import with_shared_cores
 from launch.stored.summary import remove_start_error, stored_status
@@ -58,7 +58,7 @@ from zoray.run.origin import keep_origin
 from zoray.run.own_files import remove_run
 from zoray.run.retention import Shelf
 from zoray.run.skipped_steps import step_to_resume
-from zoray.run.snapshot_owner import take_for_stored_run
+from zoray.run.snapshot_owner import take_for_new_run, take_for_stored_run
 from zoray.run_file.default_pass import DefaultPass
 from zoray.run_file.recipe_choice import describe_training
 from zoray.run_file.uploads import as_submitted, within_upload
@@ -145,7 +145,7 @@ def _begin(
                     raise RunError("Another process has begun the run meanwhile.", where=folder.address, advice=advice)
                 RunTokens(folder.address).end_turns()
                 remove_start_error(folder)
-            check_snapshots(folder, config)
+            take_for_new_run(folder, config)
             keep_inputs(folder, config)
             keep_origin(folder, config)
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
