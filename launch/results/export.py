@@ -60,30 +60,16 @@ def export(
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     with replaying(run, output_dir, trust, salvages=True):
-        _export(run, to, step, adapter, output_dir, overrides, check_base, trust)
+        # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
+        os.environ.setdefault("DS_ACCELERATOR", "cpu")
+        to = files.expanded(to)
+        folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides, salvages=True)
 
+        def choose(ledger: Ledger) -> int | None:
+            return step_to_load(folder, config, ledger.next_step, step, ledger.floor)
 
-def _export(
-    run: str,
-    to: str,
-    step: int | None,
-    adapter: bool,
-    output_dir: str,
-    overrides: Sequence[str],
-    check_base: bool,
-    trust: bool,
-) -> None:
-    # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
-    os.environ.setdefault("DS_ACCELERATOR", "cpu")
-    to = files.expanded(to)
-    folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides, salvages=True)
-    asked = step
-
-    def choose(ledger: Ledger) -> int | None:
-        return step_to_load(folder, config, ledger.next_step, asked, ledger.floor)
-
-    with held_step(folder, config, ledger, choose) as (held, step):
-        _write(folder, config, held, step, to, adapter, overrides, check_base, trust)
+        with held_step(folder, config, ledger, choose) as (held, chosen):
+            _write(folder, config, held, chosen, to, adapter, overrides, check_base, trust)
 
 
 def _write(
