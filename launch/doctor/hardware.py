@@ -15,6 +15,7 @@ from functools import partial
 import torch
 from torch import distributed
 
+from launch.doctor.timing import timed
 from launch.terminal import console
 from zoray.errors import NumericsError, ResourceError
 from zoray.ledger.commits import SketchUpdate, float32, make_commit
@@ -190,11 +191,7 @@ def time_worker(worker: Worker, learning_rate: float) -> str:
 def _seconds(replica: Replica, work: Callable[[], None]) -> float:
     best = math.inf
     for _ in range(_REPEATS):
-        started = time.perf_counter()
-        work()
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            torch.cuda.synchronize()
-        best = min(best, time.perf_counter() - started)
+        best = min(best, timed(work)[1])
         if replica.memory.total(int(best > _REPEAT_BELOW)):  # all processes of the replica stop together
             break
     return best

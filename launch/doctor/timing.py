@@ -44,7 +44,7 @@ def time_steps(worker: Worker, batches: Batches, learning_rate: float) -> Timing
     while len(passes) < _MOST_STEPS and not replica.memory.total(int(time.perf_counter() - began > _SECONDS)):
         works = [partial(worker.run_pass, replica.step, part) for part in parts]
         with replica.predicted(replica.step):
-            results, seconds = _timed(partial(_run, worker, Kind.PASS, works))
+            results, seconds = timed(partial(_run, worker, Kind.PASS, works))
         passes.append(seconds / len(parts))
         # The passes that were not run repeat the first one.
         measured = dict(zip(parts, results, strict=True))
@@ -53,7 +53,7 @@ def time_steps(worker: Worker, batches: Batches, learning_rate: float) -> Timing
             for part, members in enumerate(committer.passes)
         ]
         step = Step(replica.step, learning_rate)
-        updates.append(_timed(lambda: replica.apply(committer.commit(step, of_step).commit))[1])  # noqa: B023
+        updates.append(timed(lambda: replica.apply(committer.commit(step, of_step).commit))[1])  # noqa: B023
 
     def evaluate(number: int) -> object:
         return worker.evaluate(batches.of_evaluation(number))
@@ -61,7 +61,7 @@ def time_steps(worker: Worker, batches: Batches, learning_rate: float) -> Timing
     evaluations = [partial(evaluate, number) for number in _evenly(batches.task.eval_batches, _MOST_BATCHES)]
     if not evaluations:
         return Timing(fmean(passes), fmean(updates), 0.0, 0.0)
-    first, later = (_timed(partial(_run, worker, Kind.EVAL, evaluations))[1] / len(evaluations) for _ in range(2))
+    first, later = (timed(partial(_run, worker, Kind.EVAL, evaluations))[1] / len(evaluations) for _ in range(2))
     return Timing(fmean(passes), fmean(updates), first, later)
 
 
@@ -75,7 +75,8 @@ def _run[T](worker: Worker, kind: Kind, works: Sequence[Callable[[], T]]) -> lis
     return worker.replica.memory.sweep(works) if kind in worker.swept else [work() for work in works]
 
 
-def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
+def timed[T](work: Callable[[], T]) -> tuple[T, float]:
+    """Return the result of some work, and its seconds until the GPU has finished too."""
     started = time.perf_counter()
     result = work()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]

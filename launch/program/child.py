@@ -30,6 +30,7 @@ import psutil
 from actors.replica.fork_server import python_command
 from launch.program.screen import Screen
 from zoray.errors import ResourceError, RunError, ZorayError
+from zoray.run_file.uploads import JOB_CONFIG
 from zoray.system.deleting import Proof, remove_tree
 from zoray.system.files import cache_root
 
@@ -46,9 +47,6 @@ _STOPPED = (130, -signal.SIGINT, -signal.SIGTERM)
 
 _FORCING_COLORS = ("FORCE_COLOR", "CLICOLOR_FORCE", "TTY_COMPATIBLE", "TTY_INTERACTIVE")
 """Variables that make a file count as a terminal. Jupyter sets some."""
-
-_JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
-"""How Ray's job server gives a driver its runtime environment."""
 
 _WORDS = {
     "the command line": "the call",
@@ -343,5 +341,5 @@ def _environment() -> Mapping[str, str]:
         what = "This program is connected through Ray Client, and a run's supervisor must be on the cluster."
         raise ResourceError(what, where="ray.init", advice="run the program with `ray job submit`")
     context = ray.get_runtime_context()
-    job = json.loads(environment.get(_JOB_CONFIG, "{}")) | {"runtime_env": dict(context.runtime_env)}
-    return environment | {"RAY_ADDRESS": context.gcs_address, _JOB_CONFIG: json.dumps(job)}
+    job = json.loads(environment.get(JOB_CONFIG, "{}")) | {"runtime_env": dict(context.runtime_env)}
+    return environment | {"RAY_ADDRESS": context.gcs_address, JOB_CONFIG: json.dumps(job)}

@@ -113,20 +113,16 @@ def compare_with_run(config: RunConfig, header: Header, exported: Any) -> str | 
     tokenizer = load_tokenizer(config.model_keys)
     held_out = task.eval is not None
     with quiet(), suppress(ZorayError):  # an export needs no data, so they may have changed
-        files = find_files(paths, held_out=held_out, warn=_ignore)
+        files = find_files(paths, held_out=held_out, warn=stored.ignore_warning)
         for form, of_form in files_by_form(task, files):
             keys = config.model_copy(update={"task": form})
             encoder = make_encoder(keys, tokenizer)
             if "prompt" in header and encoder.task.prompt != header["prompt"]:
                 return None  # changed data give other few-shot examples
-            rows = list(islice(encoder.read(of_form, _ignore, held_out), _COMPARED_ROWS))
+            rows = list(islice(encoder.read(of_form, stored.ignore_warning, held_out), _COMPARED_ROWS))
             if difference := first_difference(code_of(keys, tokenizer, header), exported, encoder, rows):
                 return f"the card's code {difference}. `zoray preview` shows what the model has read of such rows"
     return None
-
-
-def _ignore(warning: str) -> None:
-    """Drop a warning about the data, which the run has given already."""
 
 
 def _remarks(config: RunConfig, header: Header, code: Code) -> list[str]:

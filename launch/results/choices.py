@@ -7,6 +7,7 @@ from itertools import groupby, islice
 from typing import Any, NamedTuple
 
 from launch.results.predictor import AnyPredictor, Form, Load, Prediction, forms_of
+from launch.results.stored import ignore_warning
 from launch.terminal.console import plain_console
 from zoray.data.class_labels.classes import read_classes
 from zoray.data.encoders import encoder_of_form
@@ -78,12 +79,12 @@ def _questions(config: RunConfig, forms: list[Form]) -> Iterator[_Question]:
     task = config.task
     tokenizer = load_tokenizer(config.model_keys)
     classes = read_classes(config) if isinstance(task, ClassificationTask) else None
-    split = make_split(config, _ignore, held_out=True)
+    split = make_split(config, ignore_warning, held_out=True)
     assert task.held_out is not None
     for section, files in files_by_form(task, split.files(task.held_out)):
         form = next(form for form in forms if form.task == section)
         keys: Any = section
-        for cells, place in split.rows(encoder_of_form(config, section, tokenizer), files, _ignore):
+        for cells, place in split.rows(encoder_of_form(config, section, tokenizer), files, ignore_warning):
             if classes is not None:
                 names, right = classes.names, set(classes.of_cell(cells[keys.label_column], keys, place))
             elif isinstance(keys, LabelWordsTask):
@@ -91,10 +92,6 @@ def _questions(config: RunConfig, forms: list[Form]) -> Iterator[_Question]:
             else:
                 names, right = choices_of(keys, cells, place)
             yield _Question(form, (cells, place), names, right)
-
-
-def _ignore(warning: str) -> None:
-    """Drop a warning about the data, which the run has given already."""
 
 
 def _predicted(predictor: AnyPredictor, questions: list[_Question], config: RunConfig) -> list[Prediction]:

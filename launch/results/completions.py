@@ -10,6 +10,7 @@ from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from launch.results.predictor import Form, Load, Prediction, forms_of
+from launch.results.stored import ignore_warning
 from launch.terminal.console import plain_console
 from zoray.data.chat.turns import TAGS
 from zoray.data.encoders import make_encoder
@@ -121,7 +122,7 @@ def _text(tokenizer: Any, tokens: list[int]) -> str:
 
 def _questions(config: RunConfig, header: Header, forms: list[Form], tokenizer: Any) -> Iterator[_Question]:
     task = config.task
-    split = make_split(config, _ignore, held_out=task.held_out is not None)
+    split = make_split(config, ignore_warning, held_out=task.held_out is not None)
     for section, files in files_by_form(task, split.files(task.held_out or task.train)):
         form = next(form for form in forms if form.task == section)
         keys = config.model_copy(update={"task": section})
@@ -129,7 +130,7 @@ def _questions(config: RunConfig, header: Header, forms: list[Form], tokenizer: 
         whole = section.model_copy(update={"max_length": _UNCUT})
         uncut = make_encoder(keys.model_copy(update={"task": whole}), tokenizer)
         prompts = Questions(form, config, header, tokenizer, context_length(config))
-        for row in split.rows(encoder, files, _ignore):
+        for row in split.rows(encoder, files, ignore_warning):
             yield from _question(form, row, encoder, uncut, prompts)
 
 
@@ -175,7 +176,3 @@ def _reference(row: Row, prompt: list[int] | None, encoder: Encoder[Any]) -> lis
             if prompt is None or text(tokens[:start]) == text(prompt):
                 return tokens[start:end]
     return []
-
-
-def _ignore(warning: str) -> None:
-    """Drop a warning about the data, which the run has given already."""

@@ -8,6 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from launch.results.predictor import Form
+from launch.results.stored import ignore_warning
 from launch.results.tables import Chunk, Columns, chunks_of
 from zoray.data.readers import columnar
 from zoray.data.readers.bad_rows import BadRow
@@ -139,10 +140,10 @@ class Given:
 
     def chunks(self, keeps_types: bool) -> Iterator[Chunk]:
         """Yield the whole rows. With `keeps_types`, those of a typed file stay in Arrow's arrays."""
-        return iter(chunks_of(self._read(_ignore)))
+        return iter(chunks_of(self._read(ignore_warning)))
 
     def _input_rows(self) -> Iterator[Cells]:
-        return self._read(_ignore)
+        return self._read(ignore_warning)
 
     def _find_inputs(self, inputs: Inputs, names: Collection[str]) -> None:
         if not self.count:
@@ -183,7 +184,7 @@ class _Columnar(Given):
     def _input_rows(self) -> Iterator[Cells]:
         wanted = [name for column in self._inputs.values() if (name := find_column(self._names, column)) is not None]
         with reading(self._file):
-            yield from with_json_values(columnar.read_columnar(self.name, wanted, _ignore), self.name)
+            yield from with_json_values(columnar.read_columnar(self.name, wanted, ignore_warning), self.name)
 
 
 def of_file(file: File, inputs: Inputs) -> Given:
@@ -213,7 +214,3 @@ def has_byte_order_mark(file: File) -> bool:
         return False
     with reading(file), open_text(file.path, newline="") as text:
         return text.encoding != "utf-8"
-
-
-def _ignore(warning: str) -> None:
-    """Drop a warning that the first reading has given."""

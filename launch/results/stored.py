@@ -106,6 +106,10 @@ def _warn(text: str) -> None:
     plain_console(stderr=True).print(f"warning: {text}")
 
 
+def ignore_warning(warning: str) -> None:
+    """Drop a warning about data, which the run or an earlier reading has given already."""
+
+
 def add_adapter_copy(target: RunFolder, folder: RunFolder, config: RunConfig, ledger: Ledger) -> None:
     """Give a run, or its copy, the adapter that it has continued if it has kept none, or warn."""
     if config.adapter_keys is None or copy_of(target, "adapter"):
