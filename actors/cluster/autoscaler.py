@@ -8,9 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-import ray
-
-from actors.cluster.machines import ACCELERATOR_SHARE, free_resources, sites_of
+from actors.cluster.machines import ACCELERATOR_SHARE, free_resources, live_nodes, sites_of
 from actors.cluster.ray_private import draining_nodes
 from actors.metrics.device_count import ACCELERATOR, room_for
 from zoray.errors import ConfigError, reason
@@ -44,8 +42,8 @@ def _staying_machines(avoided: Collection[str]) -> Iterator[tuple[dict[str, Any]
     """Yield each entry of `ray.nodes()` that is not about to go, and what is free on it."""
     free = free_resources()
     draining = draining_nodes()
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"] and node["NodeID"] not in draining:
+    for node in live_nodes():
+        if node["NodeID"] not in draining:
             yield node, {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
 
 

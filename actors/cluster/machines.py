@@ -23,6 +23,11 @@ ACCELERATOR_SHARE = 0.001
 """How much of the resource `ACCELERATOR` a process needs, as with Ray's own option. A machine has 1."""
 
 
+def live_nodes() -> list[dict[str, Any]]:
+    """Return the entries of `ray.nodes()` whose machines are alive."""
+    return [node for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+
+
 def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     """Return the live machines, and how many more processes fit on each.
 
@@ -31,7 +36,7 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     """
     free = free_resources()
     draining = draining_nodes()
-    nodes = [node for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+    nodes = live_nodes()
     hosts = Counter(node["NodeManagerHostname"] for node in nodes)
     views = []
     for node in nodes:
@@ -54,8 +59,7 @@ def free_resources() -> dict[str, dict[str, float]]:
     """
     if (free := free_by_machine()) is not None:
         return free
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
-    free = {node["NodeID"]: dict(node["Resources"]) for node in nodes if node["Alive"]}
+    free = {node["NodeID"]: dict(node["Resources"]) for node in live_nodes()}
     for _, node, bundle in _reservations():
         for kind in bundle.keys() & free.get(node, {}).keys():
             free[node][kind] -= bundle[kind]
@@ -85,26 +89,23 @@ def host_names() -> dict[str, str]:
 def raylet_addresses() -> dict[str, str]:
     """Return the address of each live machine's raylet, by the machine's id."""
     addresses = {}
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"]:
-            ip = node["NodeManagerAddress"]
-            host = f"[{ip}]" if ":" in ip else ip
-            addresses[node["NodeID"]] = f"{host}:{node['NodeManagerPort']}"
+    for node in live_nodes():
+        ip = node["NodeManagerAddress"]
+        host = f"[{ip}]" if ":" in ip else ip
+        addresses[node["NodeID"]] = f"{host}:{node['NodeManagerPort']}"
     return addresses
 
 
 def head_node() -> str:
     """Return the id of the cluster's head, or that of this machine while the head restarts."""
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
-    heads = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD in node["Resources"])
+    heads = (node["NodeID"] for node in live_nodes() if _HEAD in node["Resources"])
     return str(next(heads, ray.get_runtime_context().get_node_id()))
 
 
 def worker_nodes() -> list[str]:
     """Return the ids of the other live machines that are not about to be taken away."""
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    workers = (node["NodeID"] for node in live_nodes() if _HEAD not in node["Resources"])
     draining = draining_nodes()
-    workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
     return sorted(node for node in workers if node not in draining)
 
 
@@ -127,14 +128,13 @@ def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
     of_shard = {kind: need / shards for kind, need in needs.items()}
     zones: defaultdict[str, Counter[str]] = defaultdict(Counter)
     places: Counter[str] = Counter()
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"]:
-            total = node["Resources"]
-            unused = free.get(node["NodeID"], {})
-            amounts = (f"{unused.get(kind, 0):g} of {total.get(kind, 0):g} {kind}" for kind in _counted(needs))
-            zone = node.get("Labels", {}).get(ZONE_LABEL) or ""
-            zones[zone][" and ".join(amounts) + _describe_type(total)] += 1
-            places[zone] += room_for(of_shard, unused)
+    for node in live_nodes():
+        total = node["Resources"]
+        unused = free.get(node["NodeID"], {})
+        amounts = (f"{unused.get(kind, 0):g} of {total.get(kind, 0):g} {kind}" for kind in _counted(needs))
+        zone = node.get("Labels", {}).get(ZONE_LABEL) or ""
+        zones[zone][" and ".join(amounts) + _describe_type(total)] += 1
+        places[zone] += room_for(of_shard, unused)
     listed = "; ".join(
         f"{text} on {count} machine{'s' * (count > 1)}{zone and f' in {zone}'}"
         for zone, machines in sorted(zones.items())
