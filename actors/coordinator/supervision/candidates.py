@@ -145,7 +145,14 @@ class Candidates:
         return next(usable, self.head)
 
     def _start(self, node: str, term: Term) -> Candidate:
-        actor = start_coordinator(self._folder, self._config, self._embedded, node)
+        """Start a coordinator on a machine, as an actor. It dies with this process."""
+        place = NodeAffinitySchedulingStrategy(node, soft=False)
+        name = f"{self._folder.name}:coordinator-{secrets.token_hex(4)}"  # for Ray's dashboard
+        options: dict[str, Any] = {"name": name, "num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
+        if not self._embedded and os.environ.get(_NICENESS) != "0":
+            # Ray gives its workers a lower priority than its jobs. A job that starts on the head would starve this one.
+            options["runtime_env"] = {"env_vars": {_NICENESS: "0"}}
+        actor = remote_class(Coordinator).options(**options).remote(self._config, self._folder.address, self._embedded)
         return Candidate(actor, node, actor.sees.remote(term))
 
 
@@ -153,19 +160,3 @@ def is_ready(call: Any, timeout: float) -> bool:
     """Return whether a call to an actor has ended within `timeout` seconds."""
     ready, _ = ray.wait([call], timeout=timeout)
     return bool(ready)
-
-
-def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node: str | None = None) -> Any:
-    """Start a coordinator of a run, as an actor. It dies with this process.
-
-    Args:
-        embedded: Whether Ray runs on this machine for this run alone.
-        node: Id of its machine; by default the head.
-    """
-    place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
-    name = f"{folder.name}:coordinator-{secrets.token_hex(4)}"  # for Ray's dashboard
-    options: dict[str, Any] = {"name": name, "num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
-    if not embedded and os.environ.get(_NICENESS) != "0":
-        # Ray gives its workers a lower priority than its jobs. A job that starts on the head would starve this one.
-        options["runtime_env"] = {"env_vars": {_NICENESS: "0"}}
-    return remote_class(Coordinator).options(**options).remote(config, folder.address, embedded)
