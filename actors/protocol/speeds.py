@@ -1,4 +1,4 @@
-"""How long each replica takes for a round of items. The `planner` and a batch that grows (`growth`) both go by this.
+"""How long each replica takes for a round of items. Both the `planner` and `passes_per_step` go by this.
 
 Times vary with the examples too, and a difference between equal replicas would leave some of them idle. So a replica
 counts as *typical*, with the median time of its owner's replicas, until its own times differ by more than their noise.

@@ -4,7 +4,7 @@ Timing decides only which replica runs which item, and never which numbers go in
 delays and lost messages ends in the same ledger. `tests/simulation` checks that for thousands of sequences.
 
 There are two exceptions, and the ledger records both: a step goes on without a site that stays away for too long
-(`attendance`), and a batch may follow the number of replicas (`growth`).
+(`attendance`), and a batch may follow the number of replicas (`passes_per_step`).
 
 A *review* looks at all replicas: it decides whether the step can end, and makes a new plan. Its cost grows with the
 replicas and the queue, so in a large run not every reply or join gets one. Between two reviews, a replica only follows

@@ -1,6 +1,6 @@
 """How long some replicas take for a step, if each pass goes to the one that finishes it first, as in `planner`.
 
-`growth` sizes a batch by this estimate, and `zoray scale` says by it what further replicas will gain.
+`passes_per_step` sizes a batch by this estimate, and `zoray scale` says by it what further replicas will gain.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A script that Ray starts in place of Python: it has a fork server run the worker, and lives as long as that fork.
 
-    python _stand_in.py ADDRESS SCRIPT [ARGUMENT]...
+    python stand_in.py ADDRESS SCRIPT [ARGUMENT]...
 
 It imports only the standard library, so it starts at once. `actors.replica.fork_server` is the other end.
 """
