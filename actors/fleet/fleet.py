@@ -137,7 +137,7 @@ class Fleet:
                 becomes an event.
         """
         if workers is not None:
-            self.workforce = Workforce.beginning_with(workers, time.monotonic())
+            self.workforce = Workforce(dict(workers), began=time.monotonic())
             self._count_processes()
         self.handshake.ledger.set_result(ledger)
 

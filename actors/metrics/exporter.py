@@ -90,7 +90,7 @@ class Exporter:
         self._replicas_updated = now
         self._set_state("stopping" if state.stopping else "running")
         self.count_replicas(members)
-        replying = [member.owner for member in state.members.values() if member.is_sound]
+        replying = [member.owner for member in state.members.values() if member.status.is_sound]
         for site in state.settings.sites:
             self._series("site_replicas", site).set(replying.count(site))
         self._clear("replica_lag_steps", "replica_memory_bytes")

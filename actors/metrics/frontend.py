@@ -219,7 +219,7 @@ class Frontend:
         """Let Prometheus see that the run has failed, before the metrics end with this process."""
         if self._server is not None and self._coordinator.term.holds():
             self._coordinator.exporter.failed(reason)
-            await self._server.wait_for_scrape()
+            await self._server.scrapes.wait_for_next(only_prometheus=False)
 
     async def export_end(self, finish: Finish) -> None:
         """Let Prometheus see how the run has ended, and its last values, before the metrics end with this process."""
@@ -308,10 +308,6 @@ class Server:
     def metrics_url(self) -> str:
         """Return the URL for Prometheus. It has an IP address, because a pod's name may resolve nowhere else."""
         return f"http://{ray.util.get_node_ip_address()}:{self.server_port}/metrics"  # type: ignore[no-untyped-call]
-
-    async def wait_for_scrape(self) -> None:
-        """Wait until all who watch the run have read the metrics once more."""
-        await self.scrapes.wait_for_next(only_prometheus=False)
 
     async def close(self) -> None:
         """Finish the requests in progress, and free the port."""

@@ -130,7 +130,7 @@ def with_sites(settings: Settings, committer: _OneSite, config: RunConfig, heade
 
 def follow_sites(state: State, now: float, actions: list[Action]) -> None:
     """Note which sites are away. Leave their work out after `site_timeout`, and put it back when they return."""
-    present = {member.owner for member in state.members.values() if member.is_sound}
+    present = {member.owner for member in state.members.values() if member.status.is_sound}
     if not present:
         # After a rollback or an outage all sites come back together, and the first must not go on alone.
         state.away = dict.fromkeys(state.settings.sites, now)

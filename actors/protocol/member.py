@@ -170,11 +170,6 @@ class Member:
         """
         return math.ceil(count / self.width) + (self.stages - 1 if kind in self.swept else 0)
 
-    @property
-    def is_sound(self) -> bool:
-        """Return whether a result can be expected of it."""
-        return self.status.is_sound
-
     def round_time(self, kind: Kind) -> float | None:
         """Return the median seconds of its recent rounds, or None if it has run none."""
         times = self.times.get(kind)

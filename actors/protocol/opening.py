@@ -168,7 +168,7 @@ def _snapshot_is_due(state: State, now: float) -> bool:
         return state.is_complete or (not state.expected and writers <= (len(members) > 2))
     if state.settings.save_steps is not None or state.replay_seconds < _LEAST_REPLAY:
         return False
-    confirming = sum(member.is_sound and not is_late(state, member, now) for member in members)
+    confirming = sum(member.status.is_sound and not is_late(state, member, now) for member in members)
     if not state.is_complete and (writers or state.expected or confirming < min(2, len(members))):
         return False
     if len(members) < 2 and expected_back(state, now):  # the step would wait for the suspect's digest

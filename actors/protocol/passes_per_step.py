@@ -60,11 +60,6 @@ class Workforce:
     workers: dict[str, int] = field(default_factory=dict)
     began: float | None = None
 
-    @classmethod
-    def beginning_with(cls, workers: Mapping[str, int], now: float) -> Workforce:
-        """Return the workforce of a coordinator that has sized its first step for these workers."""
-        return cls(dict(workers), now)
-
     def following(self, members: Membership, now: float) -> Workforce:
         """Return the count for the current membership. It also changes with time alone, when `GRACE_PERIOD` ends."""
         return replace(self, workers={owner: self._of_owner(members, owner, now) for owner in members.all_owners})

@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from actors.replica.redaction import Redaction
 from zoray.errors import ResourceError
 from zoray.schema import RunConfig
 from zoray.step.loading.memory_plan import shortage_error
 from zoray.system.devices import out_of_memory
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True)

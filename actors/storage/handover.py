@@ -65,7 +65,7 @@ class HandoverFile:
         return self._stored.handover
 
     def update(self, members: Membership, state: State | None, stopping: bool) -> None:
-        """Write what the coordinator knows now, if that has changed."""
+        """Write what the coordinator knows now, if that has changed. Raise a `LedgerError` if the term is over."""
         handover = self._empty if self._stored is None else self._stored.handover
         handover = handover.with_members(members)
         if state is not None:
@@ -74,7 +74,7 @@ class HandoverFile:
             handover = replace(handover, stopping=True)
         stored = Stored(self._term.job, handover, self.memory, self.grow)
         if stored != self._stored:
-            write_handover(self._term, stored)
+            self._term.write_note(NAME, _JSON.dump_json(stored))
             self._stored = stored
 
 
@@ -84,11 +84,6 @@ def read_handover(term: Term) -> Stored | None:
         stored = _JSON.validate_json(term.read_note(NAME) or b"")
         return stored if stored.job == term.job else None
     return None
-
-
-def write_handover(term: Term, stored: Stored) -> None:
-    """Replace the note, or raise a `LedgerError` if the term is over."""
-    term.write_note(NAME, _JSON.dump_json(stored))
 
 
 def remove_handover(term: Term) -> None:

@@ -11,7 +11,6 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from actors.protocol.messages import StepRecord
 from zoray.errors import LedgerError, ZorayError, shorten
@@ -145,9 +144,8 @@ class Keeper:
         self._thread.start()
 
     def _show_warnings(self) -> None:
-        with suppress(IndexError):
-            while True:
-                self._warn(self._warnings.pop(0))
+        while self._warnings:
+            self._warn(self._warnings.pop(0))
 
     def _round(self, ledger: Ledger, end: int) -> None:
         self._shelf.claim(end)

@@ -106,10 +106,10 @@ def test_a_failure_waits_for_the_next_scrape_only_if_the_run_is_scraped(tmp_path
 
     async def check() -> None:
         server = serve(coordinator, 0, "reader")
-        await asyncio.wait_for(server.wait_for_scrape(), 10)
+        await asyncio.wait_for(server.scrapes.wait_for_next(only_prometheus=False), 10)
         assert "zoray_failure_timestamp_seconds{" not in await ask(server.server_port, "/metrics", "")
         coordinator.exporter.failed("numerics")
-        waiting = asyncio.create_task(server.wait_for_scrape())
+        waiting = asyncio.create_task(server.scrapes.wait_for_next(only_prometheus=False))
         await ask(server.server_port, "/status", "reader")
         assert not waiting.done()
         assert 'reason="numerics"' in await ask(server.server_port, "/metrics", "")

@@ -35,7 +35,7 @@ class Cluster:
         self.now = 0.0
         self.wait(1.0)
         self.wait(1.0)
-        self.workforce = Workforce.beginning_with(self.workforce.workers, self.now)
+        self.workforce = Workforce(self.workforce.workers, began=self.now)
 
     @property
     def workers(self) -> int:
