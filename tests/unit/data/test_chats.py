@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.chats import ASK, EOS, PLAIN, SHAREGPT, TOKENIZER, TWO_TURNS, assistant, opened, user
 from tests.support.configs import inheriting
+from tests.support.given_completions import score_completions
 from zoray.errors import DataError, ModelError
 from zoray.schema.traits import Trait
 
@@ -286,5 +287,5 @@ def test_a_reward_function_of_trl_gets_messages_for_messages(tmp_path: Path) -> 
     task = opened(tmp_path, rows, PLAIN, keys)
     batch = task.batch([0, 1])
     assert TOKENIZER.batch_decode(batch["prompt_ids"]) == ["[system] Hm.<|end|>[user] Day?<|end|>[assistant] "] * 2
-    losses = task.objective.score_completions(["a", "b"], batch, [[1], [2, 3]])
+    losses = score_completions(task, ["a", "b"], batch, [[1], [2, 3]])
     assert (losses.sums.tolist(), losses.counts.tolist(), task.warnings) == ([-0.5, 0.0], [1, 0], [])

@@ -18,6 +18,7 @@ from pathlib import Path
 from tests.support.run_builder import build_run, weights
 from launch.cli import app
 from zoray.step.loading.load import load_model
+from tests.support.given_completions import score_completions
 from tests.support.local_run import LocalRun
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
@@ -28,7 +29,7 @@ for command in (["preview", str(run.folder.config_path)], ["verify", str(run.fol
 
 task = {"prompt": "{text}", "reward": "tests.support.reward_functions:same", "max_new_tokens": 2, "max_length": 32}
 task = LocalRun(build_run(Path(sys.argv[1] + "-reward"), kind="reward", task=task, max_steps=1).config).task
-print(task.objective.score_completions(["a", "b"], task.batch([0, 0]), [[1], [1, 2, 3]]).sums.diff().item())
+print(score_completions(task, ["a", "b"], task.batch([0, 0]), [[1], [1, 2, 3]]).sums.diff().item())
 print(json.dumps([name for name in before if not before[name].equal(after[name])]))
 """
 

@@ -10,7 +10,6 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from zoray.generation.completion import Completion
 from zoray.generation.generator import Generator
 from zoray.ledger.evaluation import CompletionReport
 from zoray.model.forward.batch import Batch, batch_device
@@ -19,7 +18,7 @@ from zoray.model.forward.modules import zeroed
 from zoray.model.forward.objective import Losses, Objective
 from zoray.model.forward.scaled import scaled_forwards
 from zoray.shards.sweeps import Sweeps
-from zoray.step.rollouts.episodes import Episode, EpisodeBatch
+from zoray.step.rollouts.episodes import Episode
 from zoray.step.rollouts.player import Player
 from zoray.step.rollouts.reward_function import RewardFunction
 from zoray.step.rollouts.scoring import Scoring, as_losses, in_pairs
@@ -58,10 +57,6 @@ class Rewarded(Objective):
     def generator(self) -> Generator:
         return self.player.generator
 
-    @generator.setter
-    def generator(self, generator: Generator) -> None:
-        self.player = replace(self.player, generator=generator)
-
     @property
     def completions(self) -> list[str]:
         """Return the texts that were scored last."""
@@ -89,15 +84,6 @@ class Rewarded(Objective):
         first = len(self._waiting)
         self._waiting += episodes
         return replace(as_losses([0.0] * len(episodes)), outputs=torch.arange(first, len(self._waiting)))
-
-    def score_completions(self, answers: list[str], batch: Batch, tokens: list[list[int]] | None = None) -> RowLosses:
-        """Return the negative rewards of a text for each of the batch's prompts. By default the texts are tokenized."""
-        if tokens is None:
-            tokens = self.generator.token_ids(answers)
-        played = EpisodeBatch(batch, self.player.reader)
-        pairs = zip(answers, tokens, strict=True)
-        played.add({row: Completion(text, ids, [], is_cut=False) for row, (text, ids) in enumerate(pairs)})
-        return replace(self.scoring.losses(played.episodes), outputs=torch.arange(len(answers)))
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """Return the losses of one point of a pass unchanged, and note the best and the worst point for the report."""

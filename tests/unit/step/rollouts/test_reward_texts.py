@@ -7,6 +7,7 @@ import torch
 from pydantic import ValidationError
 
 from tests.support.configs import inheriting
+from tests.support.given_completions import score_completions
 from tests.support.prompts import opened
 from tests.support.reward_tasks import FUNCTIONS, ROWS, TASK
 from zoray import rewards
@@ -79,7 +80,7 @@ def test_a_function_gets_the_text_as_generated_unless_the_run_began_otherwise(tm
 def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path):
     names = [f"{FUNCTIONS}:same", f"{FUNCTIONS}:long_ones"]
     _, task = opened(tmp_path, ROWS, {**TASK, "reward": names, "reward_weights": [10, 0.5]})
-    assert task.objective.score_completions(["a", "bb", "cccc"], task.batch([0, 1, 2])).sums.tolist() == [-1, -2, -3]
+    assert score_completions(task, ["a", "bb", "cccc"], task.batch([0, 1, 2])).sums.tolist() == [-1, -2, -3]
     columns = step_columns([CompletionSums.of(task.objective.take_statistics())], names)
     assert by_function(columns) == pytest.approx({names[0]: 0.1, names[1]: 3})
     assert not task.objective.report().reasons
@@ -93,7 +94,7 @@ def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path)
 def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     keys = {"reward": [f"{FUNCTIONS}:same", f"{FUNCTIONS}:{name}"], "reward_timeout": 0.1}
     _, task = opened(tmp_path, ROWS, {**TASK, **keys})
-    assert task.objective.score_completions(["a", "b", "c"], task.batch([0, 1, 2])).counts.tolist() == [1, 0, 1]
+    assert score_completions(task, ["a", "b", "c"], task.batch([0, 1, 2])).counts.tolist() == [1, 0, 1]
     (reason,) = task.objective.report().reasons
     assert name in reason
 

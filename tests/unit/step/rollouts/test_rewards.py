@@ -14,6 +14,7 @@ import torch
 from pydantic import ValidationError
 
 import zoray
+from tests.support.given_completions import score_completions
 from tests.support.prompts import TOKENIZER, opened
 from tests.support.reward_functions import (
     Judge,
@@ -211,7 +212,7 @@ def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: P
     batch = task.batch([0, 1, 0, 1, 2])
     rated = {"a": 1.0, "b": "it failed", "c": 0.0, "d": 0.5}
     task.objective.scoring.scorers[0].score = lambda groups: [rated[episode.text] for (episode,) in groups]
-    losses = task.objective.score_completions(["a", "b", "c", "d", "b"], batch)
+    losses = score_completions(task, ["a", "b", "c", "d", "b"], batch)
     assert losses.sums.tolist() == [-1.0, -0.5, 0.0, -0.5, 0.0] and losses.counts.tolist() == [1, 1, 1, 1, 0]
     assert task.objective.report().reasons == [f"{TASK['reward']}: it failed"]
 
