@@ -20,8 +20,6 @@ from zoray.spsa.methods.probes import ProbeResult, quantize
 from zoray.step.pacing.pace import Stride
 
 if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
     import torch
 
     from zoray.model.forward.batch import Batch
@@ -161,10 +159,7 @@ class PassesLost(Exception):
 
 
 class Decoder(Protocol):
-    """Reads the `EncodedGradient` of one codec."""
-
-    def decoded(self, sketches: EncodedGradient) -> npt.NDArray[np.float64]:
-        """Return the dequantized values, flat."""
+    """Compares the `EncodedGradient`s of one codec."""
 
     def distance(self, one: EncodedGradient, other: EncodedGradient) -> float:
         """Return |one - other| / max(|one|, |other|), with the Euclidean norm."""

@@ -39,7 +39,6 @@ from zoray.step.loading.shapes import (
 )
 from zoray.step.loading.shapes import Shapes as Shapes
 from zoray.step.loading.shapes import shapes_of as shapes_of
-from zoray.step.loading.shapes import stored_shapes as stored_shapes
 from zoray.step.optimizers.adamw import SlopeOptimizer
 from zoray.step.recipe import make_recipe
 
