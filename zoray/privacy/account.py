@@ -30,10 +30,6 @@ class Account:
             record = self.files.record()
         self.is_unbound = record is not None and record.digest is None
 
-    def secret_of(self, site: str | None, tokens: str) -> Secret:
-        """Return a site's secret for the tokenized data whose digest is `tokens`."""
-        return self.key.secret.derive(site, tokens)
-
     def quote(self) -> BudgetTerms:
         """Return the terms that `open` would, without binding the key. Raise a `ConfigError` where it would."""
         request = self.request

@@ -15,7 +15,7 @@ from zoray.plurals import in_steps
 from zoray.privacy.account import Account
 from zoray.privacy.accounting import NEW_KEY, BudgetTerms, refusal, spent
 from zoray.privacy.key import explained
-from zoray.privacy.site_budgets import SUMS, SiteFiles
+from zoray.privacy.site_budgets import SUMS, SiteFiles, unbound_accounts
 
 _REPORTS = 16
 """Number of times that epsilon is computed in a run. In between it is rounded up."""
@@ -39,12 +39,12 @@ class Budget:
         self._store = account.key.store
         self._files = account.files
         self._charged: set[bytes] = set()
-        self.secret = account.secret_of(account.request.site, digest)
+        self.secret = account.key.secret.derive(account.request.site, digest)
         self.terms = account.open()
         self._free = self.terms.phases  # the slots of each that are not known to be used
         self._reach = 0  # number of slots up to the last used one
         with explained(self._store):
-            self._unbound_accounts = account.others.unbound_accounts() if account.is_unbound else {}
+            self._unbound_accounts = unbound_accounts(self._store, account.request.site) if account.is_unbound else {}
         self._spent_elsewhere: tuple[tuple[BudgetTerms, int], ...] = ()
 
     @property

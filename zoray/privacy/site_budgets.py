@@ -123,10 +123,6 @@ class OtherSites:
     request: BudgetRequest
     share_key: bool
 
-    def unbound_accounts(self) -> dict[str | None, BudgetTerms]:
-        """Return the terms of the unbound accounts, by site."""
-        return _unbound_accounts(self.store, self.request.site)
-
     def warnings(self, sites: Iterable[str | None]) -> list[str]:
         """Return a warning if some of the sites of `unbound_accounts` are not the run's."""
         strangers = [site for site in sites if site not in self.request.sites]
@@ -183,7 +179,7 @@ class OtherSites:
 
 def check_first_run(store: RunStore, site: str | None, sites: list[str], columns: list[str], unit: str | None) -> None:
     """Refuse a new account to all but the sites of the first run, for a key that was made for none."""
-    owners = list(_unbound_accounts(store, site))
+    owners = list(unbound_accounts(store, site))
     if not owners and (content := store.read(_SITES)) is not None:
         first = json.loads(content)
         if first["sites"] != sites:
@@ -195,7 +191,8 @@ def check_first_run(store: RunStore, site: str | None, sites: list[str], columns
         raise refusal(what, advice=f"Keep the sites of its first run. {NEW_KEY}")
 
 
-def _unbound_accounts(store: RunStore, besides: str | None) -> dict[str | None, BudgetTerms]:
+def unbound_accounts(store: RunStore, besides: str | None) -> dict[str | None, BudgetTerms]:
+    """Return the terms of the other sites' unbound accounts, by site."""
     records = {site: SiteFiles(store, site).record() for site in (None, *store.names()) if site != besides}
     return {site: record.terms for site, record in records.items() if record and record.digest is None}
 

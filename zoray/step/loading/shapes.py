@@ -6,7 +6,7 @@ import io
 import json
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
 from functools import cache
@@ -346,7 +346,11 @@ def weight_counts(shapes: Shapes) -> dict[str, int]:
 
 def by_block(sizes: Mapping[str, int]) -> list[int]:
     """Add up a size of each parameter for each transformer block."""
-    return grouped({name: size for name, size in sizes.items() if _depth(name) >= 0}, _block_of)
+    sums: Counter[str] = Counter()
+    for name, size in sizes.items():
+        if block := _block_of(name):
+            sums[block] += size
+    return list(sums.values())
 
 
 def main_blocks(sizes: Mapping[str, int]) -> list[int]:
@@ -357,14 +361,6 @@ def main_blocks(sizes: Mapping[str, int]) -> list[int]:
             stacks[block.rsplit(".", 2)[0]][_depth(name)] += size
     largest = max(stacks.values(), key=Counter.total, default=Counter())
     return [largest[depth] for depth in sorted(largest)]
-
-
-def grouped(sizes: Mapping[str, int], group_of: Callable[[str], str]) -> list[int]:
-    """Add up a size of each parameter for each group."""
-    sums: Counter[str] = Counter()
-    for name, size in sizes.items():
-        sums[group_of(name)] += size
-    return list(sums.values())
 
 
 def module_of(name: str) -> str:

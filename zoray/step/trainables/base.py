@@ -123,9 +123,11 @@ class WithTokenRows(Trainable):
         return make_token_file(self._keys, runnable_model, task)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        from zoray.step.trainables.new_tokens import attach_tokens
+        from zoray.step.trainables.new_tokens import add_token_rows, tokens_in
 
-        return attach_tokens(model, file)
+        if file:
+            add_token_rows(model, tokens_in(file))
+        return model
 
     def merged(self, model: Any) -> Any:
         """Return the model, with those rows added to its embeddings and its head."""

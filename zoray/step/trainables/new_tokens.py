@@ -62,13 +62,6 @@ def make_token_file(config: TrainableKeys, runnable_model: Callable[[], nn.Modul
     return save({"tokens": torch.tensor(tokens)}) if tokens else b""
 
 
-def attach_tokens(model: nn.Module, file: bytes) -> nn.Module:
-    """Return the model, with trained rows for the tokens of the file."""
-    if file:
-        add_token_rows(model, tokens_in(file))
-    return model
-
-
 def tokens_in(file: bytes) -> list[int]:
     """Return the tokens that a result of `make_token_file` lists."""
     return load(file)["tokens"].tolist() if file else []
