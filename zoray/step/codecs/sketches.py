@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate, batched, pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -176,8 +176,7 @@ def add_sketches(passes: Sequence[EncodedGradient], ranks: Sequence[Ranks]) -> F
     sizes = [left * right for left, right in ranks]
     spans = spans_of(ranks)
     summed = np.zeros(sum(sizes))
-    for first in range(0, len(passes), _GROUP):
-        group = passes[first : first + _GROUP]
+    for group in batched(passes, _GROUP):
         scales = _scales(group, ranks)
         slopes = _slopes(group)
         units = scales.max(0) / _LARGEST_WEIGHT

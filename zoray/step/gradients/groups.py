@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import batched, groupby
 from typing import TYPE_CHECKING
 
 from zoray.ledger.commits import float32
@@ -91,10 +91,10 @@ class GroupCodec(ScalarCodec):
 
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> list[ProbeResult]:
         probes = super().combine(step, results, shares)
-        passes = [probes[first : first + self.pass_width] for first in range(0, len(probes), self.pass_width)]
+        passes = batched(probes, self.pass_width)
         regrouped: dict[int, ProbeResult] = {}
-        for first in range(0, len(passes), self.passes_per_group):
-            regrouped |= self._regrouped(passes[first : first + self.passes_per_group])
+        for group in batched(passes, self.passes_per_group):
+            regrouped |= self._regrouped(group)
         return [regrouped.get(probe.direction, probe) for probe in probes]
 
     def _regrouped(self, group: Sequence[Sequence[ProbeResult]]) -> dict[int, ProbeResult]:
