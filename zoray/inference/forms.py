@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from zoray.data.chat.messages import SYSTEM_COLUMNS
 from zoray.data.encoders.choices import has_preferences
-from zoray.data.source import find_column
 from zoray.model.weights.masked import is_masked
 from zoray.model.weights.seq2seq import is_seq2seq
 from zoray.schema import RunConfig
@@ -41,10 +39,6 @@ class Form:
         """Return the other columns that are read if a row has them."""
         of_chats = CHAT_COLUMNS if hasattr(self.task, "chat") else ()
         return tuple(name for name in (*sorted(self.task.optional_columns), *of_chats) if name not in self.columns)
-
-    def fits(self, names: Collection[str]) -> bool:
-        """Return whether rows with these columns have this form."""
-        return all(find_column(names, column) is not None for column in self.columns)
 
 
 def forms_of(config: RunConfig) -> list[Form]:

@@ -147,12 +147,6 @@ def _aligned_bytes(bits: int) -> int:
     return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES
 
 
-def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
-    """Return bytes [start, stop) of a direction, both multiples of `BLOCK_BYTES`; 0 <= run_seed < 2^64."""
-    row: Bytes = _random_bytes(run_seed, [(start // BLOCK_BYTES, 0, index, step)], (stop - start) // 8)[0]
-    return row
-
-
 def _random_bytes(run_seed: int, counters: Sequence[tuple[int, int, int, int]], count: int) -> Bytes:
     """Return a row for each counter, with the bytes of the `count` 64-bit words that follow it."""
     generator = np.random.Philox(key=np.array([run_seed, _KEY], dtype=np.uint64))

@@ -6,12 +6,17 @@ import pytest
 import torch
 
 from tests.support.directions import dense, directions_for, unpack_factors
-from zoray.spsa.directions import ParamSpec, direction_bytes
+from zoray.spsa.directions import Bytes, ParamSpec
 
 GOLDEN = "dc0d409210fa89d5132d9b6b9425ea18f9ba60a76799a91e52a4bae318383f2c"
 SHAPES = {"a": (300, 40), "b": (7,), "c": (40, 300), "d": (4, 9, 10), "e": (), "f": (300, 40)}
 
 Words = npt.NDArray[np.uint64]
+
+
+def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
+    """Bytes [start, stop) of one direction. They do not depend on the layout."""
+    return directions_for({"weight": torch.zeros(1)}, run_seed).read([(step, index)], start, stop)[0]
 
 
 def philox_blocks(run_seed: int, step: Words, index: Words, block: Words) -> Words:

@@ -138,9 +138,6 @@ class RowTree:
 
     Args:
         shares: Whether rows that begin alike have the same nodes for their shared prefix.
-
-    Attributes:
-        ends: Each row's last node.
     """
 
     def __init__(self, rows: Sequence[Sequence[int]], shares: bool = True) -> None:
@@ -148,7 +145,6 @@ class RowTree:
         self._nodes: dict[tuple[int, int], int] = {}
         self._branches = [self._add_to_trie(row) if shares else self._append(row) for row in rows]
         self._shares = len(self._tokens) < sum(map(len, rows))
-        self.ends = [int(branch.path[-1]) for branch in self._branches]
 
     def paths(self, width: int) -> torch.Tensor:
         """Return the nodes of each row on the CPU, padded on the right with node 0, (rows, width)."""

@@ -54,7 +54,8 @@ def test_a_tree_gives_each_row_the_attention_and_the_gradient_that_it_has_alone(
     rows = [[0] * 5 + [token] * length for token, length in ((1, 40), (1, 2), (2, 35), (3, 2), (1, 43), (4, 1))]
     tree = RowTree(rows)
     shapes = (6, 8), (2, 8), (2, value_features)
-    inputs = [torch.randn(1, heads, max(tree.ends) + 1, size, requires_grad=True) for heads, size in shapes]
+    nodes = len(tree.on(torch.device("cpu")).tokens)
+    inputs = [torch.randn(1, heads, nodes, size, requires_grad=True) for heads, size in shapes]
     paths = [path[: len(row)] for path, row in zip(tree.paths(48), rows, strict=True)]
 
     def with_gradients(outputs):
