@@ -21,8 +21,8 @@ from zoray.model.forward.packing import (
     refuse_packing,
 )
 from zoray.model.forward.self_check.questions import on_all_shards
-from zoray.shards.process_group import peer_failed, processes_of
-from zoray.system.devices import device_failed
+from zoray.model.forward.self_check.trials import is_hardware_error
+from zoray.shards.process_group import processes_of
 
 _TOKENS = 8
 _SHARED = 3
@@ -46,7 +46,7 @@ def follows_trees(model: Any, batch: Batch, lanes: int = 0) -> bool:
     try:
         logits = _beside_others(model, cache, text.tolist(), lanes)
     except Exception as error:  # whatever a model may do with inputs that it does not expect
-        if device_failed(error) or peer_failed(error):
+        if is_hardware_error(error):
             raise
         return refuse_packing(model, f"the self-check has failed: {reason(error)}")
     layers = getattr(model.config.get_text_config(), "num_hidden_layers", math.inf)

@@ -27,6 +27,9 @@ Reader = Callable[[ParamSpec, int, int], torch.Tensor]
 ALIGNMENT = 64
 """Alignment of torch's own allocations, in bytes."""
 
+GPU_ALIGNMENT = 512
+"""Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
+
 HOLDER = "zoray"
 """An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
 
@@ -197,6 +200,12 @@ def own_part(tensor: Any) -> Part:
     start = min(tensor.ds_zero_partition_rank * size, tensor.ds_numel)
     # The last part may end in padding.
     return Part(tensor.ds_tensor.detach().view(-1)[: min(size, tensor.ds_numel - start)], start)
+
+
+def write_own_part(tensor: torch.Tensor, whole: torch.Tensor) -> None:
+    """Overwrite the `own_part` of a tensor with the same elements of a whole one."""
+    part, start = own_part(tensor)
+    part.copy_(whole.flatten()[start : start + len(part)])
 
 
 def holds_buffers(tensors: Iterable[torch.Tensor]) -> bool:

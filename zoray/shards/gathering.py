@@ -25,12 +25,9 @@ from typing import Any
 import torch
 from torch import distributed
 
-from zoray.shards.base import HOLDER
+from zoray.shards.base import GPU_ALIGNMENT, HOLDER
 from zoray.shards.waits import Waits
 from zoray.system.capture import is_capturing
-
-_ALIGNMENT = 512
-"""Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
 
 
 class Bundle:
@@ -45,7 +42,7 @@ class Bundle:
         self.parameters = parameters
         self.buffer: torch.Tensor | None = None
         self._sizes = [parameter.ds_tensor.nbytes for parameter in parameters]
-        self._starts = [0, *accumulate(_ALIGNMENT * math.ceil(size / _ALIGNMENT) for size in self._sizes[:-1])]
+        self._starts = [0, *accumulate(GPU_ALIGNMENT * math.ceil(size / GPU_ALIGNMENT) for size in self._sizes[:-1])]
         total = self._starts[-1] + self._sizes[-1]
         self.parts = torch.zeros(total, dtype=torch.uint8, device=parameters[0].ds_tensor.device, pin_memory=pinned)
         for parameter, place in zip(parameters, self._places(self.parts), strict=True):

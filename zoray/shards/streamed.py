@@ -21,7 +21,7 @@ from torch import nn
 
 from zoray.ledger.commits import Commit
 from zoray.shards import turns
-from zoray.shards.base import WholeWeights
+from zoray.shards.base import GPU_ALIGNMENT, WholeWeights
 from zoray.shards.blocks import listed_modules
 from zoray.shards.disk import is_on_disk
 from zoray.shards.waits import Waits
@@ -31,9 +31,6 @@ from zoray.spsa.update.digest import tensor_digest
 from zoray.spsa.update.reference import Shard
 from zoray.system.capture import cut, is_capturing, repeated
 from zoray.system.devices import free_bytes, pin_exact_sizes
-
-_ALIGNMENT = 512
-"""Alignment of a GPU's allocations, in bytes. The choice of a matmul kernel, and so rounding, can depend on it."""
 
 
 class Streamed(WholeWeights):
@@ -278,7 +275,7 @@ class _Layer:
 
 def _share_a_buffer(layers: Sequence[_Layer], device: torch.device) -> None:
     """Give layers their `places` in one new buffer."""
-    sizes = [[-(-host.nbytes // _ALIGNMENT) * _ALIGNMENT for host in layer.host] for layer in layers]
+    sizes = [[-(-host.nbytes // GPU_ALIGNMENT) * GPU_ALIGNMENT for host in layer.host] for layer in layers]
     buffer = torch.empty(max(map(sum, sizes), default=0), dtype=torch.uint8, device=device)
     for layer, own in zip(layers, sizes, strict=True):
         starts = zip(layer.host, accumulate(own, initial=0), strict=False)

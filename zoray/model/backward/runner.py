@@ -40,12 +40,12 @@ from zoray.model.forward.packing import PackedLoss, keeps_rows_apart, saved_shar
 from zoray.model.forward.replayed import losses_within, replayed
 from zoray.model.forward.self_check.questions import answer
 from zoray.model.forward.self_check.tree import ask_tree
+from zoray.model.forward.self_check.trials import is_hardware_error
 from zoray.shards.base import WeightStore, WholeWeights
 from zoray.shards.blocks import parameters_by_block
-from zoray.shards.process_group import peer_failed
 from zoray.spsa.directions import Directions, SketchLayout
 from zoray.system.capture import is_capturing
-from zoray.system.devices import device_failed, keep_freed_memory
+from zoray.system.devices import keep_freed_memory
 from zoray.system.graphs import Graphs
 
 _USE_SPSA = "choose another model. Or use `estimator: spsa` with `trainable: calibrated`, which needs no backward pass"
@@ -221,7 +221,7 @@ class BackwardRunner:
         try:
             _, taps = self.backward(0, batch, ranks, checkpointing)
         except (RuntimeError, TypeError) as error:
-            if device_failed(error) or peer_failed(error):
+            if is_hardware_error(error):
                 raise
             what = f"The model cannot be backpropagated: {reason(error)}."
             raise ModelError(what, where="estimator", advice=_USE_SPSA) from error

@@ -21,7 +21,7 @@ from zoray.model.weights.adapter_tensors import PREFIX, ModelNames, read_tensors
 from zoray.model.weights.source import load_tokenizer, read_config
 from zoray.schema.replica_keys import AdapterKeys, ModelKeys, SourceKeys
 from zoray.schema.traits import Trait
-from zoray.shards.base import gathered, own_part
+from zoray.shards.base import gathered, write_own_part
 from zoray.spsa.directions import shape_of
 
 _log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ def take_embeddings(model: Any, config: ModelKeys) -> None:
         parameter = parameters[name]
         is_trained = any(f"{module}." in name for module in trained)  # peft makes a copy for those
         if not is_trained and tuple(shape_of(parameter)) == tensor.shape and differs(parameter, tensor):
-            _overwrite(parameter, tensor)
+            write_own_part(parameter, tensor)
             vars(model)[_ATTRIBUTE] = rows
 
 
@@ -139,7 +139,7 @@ def _resize(model: Any, rows: int, keys: AdapterKeys) -> None:
             with gathered([parameter]):
                 values = parameter.detach().to("cpu", copy=True)
             values[old_rows:] = _mean_row(values[:old_rows])
-            _overwrite(parameter, values)
+            write_own_part(parameter, values)
 
 
 def _mean_row(matrix: torch.Tensor) -> torch.Tensor:
@@ -147,8 +147,3 @@ def _mean_row(matrix: torch.Tensor) -> torch.Tensor:
     parts = torch.split(matrix, _ROWS_AT_ONCE)
     total = torch.stack([(part.double() * _FIXED_POINT).long().sum(0) for part in parts]).sum(0)
     return total.double() / (_FIXED_POINT * len(matrix))
-
-
-def _overwrite(parameter: nn.Parameter, values: torch.Tensor) -> None:
-    part, start = own_part(parameter)
-    part.copy_(values.reshape(-1)[start : start + len(part)])

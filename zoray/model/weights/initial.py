@@ -17,7 +17,7 @@ from torch import nn
 
 from zoray.model.weights.heads import is_classifier, output_layer
 from zoray.model.weights.new_head import mark_as_new
-from zoray.shards.base import is_partitioned, own_part
+from zoray.shards.base import is_partitioned, own_part, write_own_part
 from zoray.spsa.directions import shape_of
 
 _DEFAULT_STD = 0.02
@@ -57,8 +57,7 @@ def _fill_uniform(parameter: nn.Parameter, name: str, seed: int, bound: float) -
         return
     values = _uniform(shape_of(parameter), name, seed, bound)
     if is_partitioned(parameter):
-        part, start = own_part(parameter)
-        part.copy_(values.flatten()[start : start + len(part)])
+        write_own_part(parameter, values)
     else:
         parameter.data.copy_(values)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from zoray.shards.base import WeightStore, is_partitioned, own_part
+from zoray.shards.base import WeightStore, is_partitioned, write_own_part
 
 _ATTRIBUTE = "zoray_new_head"
 
@@ -76,7 +76,6 @@ def with_seeded_head(model: nn.Module, store: WeightStore) -> Iterator[None]:
 
 
 def _write(parameter: torch.Tensor, values: torch.Tensor) -> None:
-    part, start = own_part(parameter)
-    part.copy_(values.flatten()[start : start + len(part)])
+    write_own_part(parameter, values)
     if is_partitioned(parameter) and parameter.shape == values.shape:  # ZeRO-3 keeps a frozen head gathered
         parameter.data.copy_(values)

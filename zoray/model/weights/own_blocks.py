@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
@@ -18,6 +17,7 @@ from unittest.mock import patch
 import torch
 from torch import nn
 
+from zoray.model.weights.shards import BLOCK_PREFIX
 from zoray.model.weights.source import WEIGHTS, digest_of_hashes, find, hash_file, model_file, weight_files
 from zoray.model.weights.stored_tensors import Places, rewriting
 from zoray.schema import RunConfig
@@ -26,9 +26,6 @@ from zoray.schema.features import LINKED_BLOCKS
 from zoray.shards.blocks import parameters_by_block, text_blocks
 from zoray.shards.pipeline.cuts import Cuts, plan_cuts
 from zoray.shards.sweeps import Sweeps
-
-_BLOCK = re.compile(r"(.*?\.)??\d+\.")
-"""Matches a stored name up to its first number."""
 
 
 def cut_model(config: RunConfig, model: Any) -> tuple[dict[str, nn.Module], Cuts]:
@@ -153,7 +150,7 @@ class OwnBlocks:
         """Return which stored tensors belong to absent blocks. Their scales and codes may have no name in the model."""
         by_block = defaultdict(list)
         for name in stored:
-            if match := _BLOCK.match(name):
+            if match := BLOCK_PREFIX.match(name):
                 by_block[match[0]].append(name)
         prefixes = tuple(f"{name}." for name in self._absent)
         absent = set()

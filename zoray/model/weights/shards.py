@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-_BLOCK = re.compile(r"(.*?\.)??\d+\.")
+BLOCK_PREFIX = re.compile(r"(.*?\.)??\d+\.")
+"""Matches a tensor's name up to its first number."""
 
 
 def save_in_shards(model: Any, folder: Path, shard_size: str) -> None:
@@ -50,7 +51,7 @@ def _parts(model: Any, limit: int) -> list[dict[str, torch.Tensor]]:
     blocks: dict[str, dict[str, torch.Tensor]] = {}
     block_of_storage: dict[int, str] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
-        match = _BLOCK.match(name)
+        match = BLOCK_PREFIX.match(name)
         block = block_of_storage.setdefault(tensor.untyped_storage().data_ptr(), match[0] if match else "")
         blocks.setdefault(block, {})[name] = tensor
     parts: list[dict[str, torch.Tensor]] = []
