@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -60,13 +61,8 @@ def quantizing_in_pieces() -> Iterator[None]:
     except ImportError:  # transformers says what to install
         yield
         return
-    library: Any = functional
-    quantize = library.quantize_4bit
-    library.quantize_4bit = partial(_quantize, quantize)
-    try:
+    with patch.object(functional, "quantize_4bit", partial(_quantize, functional.quantize_4bit)):
         yield
-    finally:
-        library.quantize_4bit = quantize
 
 
 def _quantize(by_library: Callable[..., Any], weight: torch.Tensor, *arguments: Any, **settings: Any) -> Any:

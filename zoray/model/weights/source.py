@@ -418,25 +418,14 @@ def _ask_hub(name: str, revision: str | None, retry: bool) -> str:
     return str(info["sha"])
 
 
-def _response(error: Exception) -> Any:
-    return getattr(error, "response", None)
-
-
-def _is_busy(error: Exception) -> bool:
-    return is_busy(_response(error)) or "Timeout" in type(error).__name__
-
-
 def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
-    if _is_busy(error):
+    response = getattr(error, "response", None)
+    if is_busy(response) or "Timeout" in type(error).__name__:
         return does_not_answer(name, error)
     if type(error).__name__ == "GatedRepoError":
         advice = "Ask for access on the model's page, and set HF_TOKEN on every machine to a token of that account."
         return ModelError(f"{name} is gated, and this machine has no access to it.", where="model", advice=advice)
-    if (
-        revision is not None
-        and status_of(_response(error)) == 404
-        and type(error).__name__ != "RepositoryNotFoundError"
-    ):
+    if revision is not None and status_of(response) == 404 and type(error).__name__ != "RepositoryNotFoundError":
         what = f"The Hugging Face hub has no revision {revision} of {name}."
         return ModelError(what, where="model and revision", advice="Name a branch, a tag or a commit of that model.")
     model = name if revision is None else f"{name} (revision {revision})"

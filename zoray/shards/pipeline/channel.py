@@ -179,9 +179,8 @@ class Channel:
         line = self._lines[rank]
 
         def run() -> None:
-            if (
-                self._device.type == "cuda"
-            ):  # each thread begins on the first GPU, and pinning would open a context there
+            # Each thread begins on the first GPU, and pinning would open a context there.
+            if self._device.type == "cuda":
                 torch.cuda.set_device(self._device)
             job(rank, line)
 
