@@ -13,10 +13,9 @@ from typing import Any
 
 import torch
 
-from launch.results.export import export
+from launch.results.export import export, has_adapter_export
 from launch.results.stored import labels_of, open_run
 from zoray.data.prompting import with_stops
-from zoray.errors import RunError
 from zoray.ledger.header import Prompting
 from zoray.model.weights.adapter_source import only_whole_weights
 from zoray.model.weights.bnb import quantized_layers
@@ -24,7 +23,6 @@ from zoray.model.weights.checkpoint import load_checkpoint, load_export
 from zoray.model.weights.quiet import quiet
 from zoray.run.usage.conventions import prompting_of
 from zoray.schema import RunConfig
-from zoray.step.trainables import make_trainable
 
 
 @dataclass(frozen=True)
@@ -67,11 +65,7 @@ class Exported:
 
 def export_to_load(run: str, to: str, step: int | None, overrides: Sequence[str]) -> Exported:
     """Export a run's adapter, or its whole model if it has none that fits the base model."""
-    folder, config, ledger = open_run(run, "runs", overrides=overrides)
-    is_adapter = config.layers is None
-    try:
-        make_trainable(config).check_adapter_export(folder.name)
-    except RunError:
-        is_adapter = False
+    _, config, ledger = open_run(run, "runs", overrides=overrides)
+    is_adapter = has_adapter_export(config)
     export(run, to, step, is_adapter, "runs", overrides, trust=True, check_base=True)  # its caller runs the model
     return Exported(Path(to), config, is_adapter, labels_of(ledger), prompting_of(ledger.header))

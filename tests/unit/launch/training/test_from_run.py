@@ -12,6 +12,7 @@ from launch.results.copy import copy
 from launch.results.delete import delete
 from launch.results.parent import take_parent
 from launch.results.verify import verify
+from launch.serving.in_program import export_to_load
 from launch.training import train
 from launch.training.repeat import NamedRun
 from tests.support.adapters import assert_same, with_adapter
@@ -95,6 +96,7 @@ def test_a_parent_without_an_adapter_gives_its_whole_model(base, start, tmp_path
     assert_same(AutoModelForCausalLM.from_pretrained(exported(new)), new.model)
     with pytest.raises(RunError, match="--adapter"):
         exported(new, adapter=True)
+    assert_same(export_to_load(str(new.folder.path), str(tmp_path / "loaded"), None, ()).model(), new.model)
 
 
 @pytest.mark.slow
@@ -169,6 +171,7 @@ RECIPES = {
 }
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_parent", [False, True])
 def test_submit_and_train_resolve_a_file_to_the_same_keys(has_parent, base, tmp_path):
