@@ -28,7 +28,6 @@ from statistics import fmean
 from typing import NamedTuple
 
 from actors.metrics.status import Progress
-from benchmarks.speed.host_time import SHAPES
 from benchmarks.support.common import MODEL, sized
 from benchmarks.support.figures import Figure, record
 from launch.runtime.speedup import Fleet, gain_lines
@@ -48,10 +47,12 @@ from zoray.step.recipe import make_recipe
 EPOCH = 468
 """Steps that read GSM8K's 7,473 training rows."""
 
+COMMIT_SECONDS = 0.06
+"""Assumed time between two steps of AdamW at 8B: the messages, their sum and the update."""
+
 SCALED_FROM = 2
 SCALED_TO = sized((3, 6, 8, 12, 16), (8, 16))
 STEPS = sized(60, 4)
-COMMIT_SECONDS = SHAPES["8B"].adamw_gap
 MORE_PASSES = ("single", "delay2")
 HOURS = sized(("default", "short", "large"), ("large",))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import importlib
 import os
 import re
 import shlex
@@ -128,10 +127,17 @@ def test_every_script_has_its_arguments_or_needs_root():
     assert sorted([*ARGUMENTS, *NEEDS_ROOT]) == sorted(SCRIPTS)
 
 
+@pytest.mark.slow
+def test_every_script_finds_what_it_imports():
+    """In a process of its own, because some scripts change the environment."""
+    imports = "; ".join(f"import benchmarks.{script}" for script in SCRIPTS)
+    done = subprocess.run([*PYTHON, "-c", imports], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("script", NEEDS_ROOT)
-def test_a_script_that_needs_root_is_only_imported(script):
-    importlib.import_module(f"benchmarks.{script}")
+def test_a_script_that_needs_root_is_listed_as_skipped(script):
     pytest.skip(f"{script} is not run: it needs root, for {NEEDS_ROOT[script]}")
 
 
