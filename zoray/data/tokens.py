@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zoray.data.chat.template import Rendered
 from zoray.data.chat.turns import Span
 from zoray.errors import DataError
+from zoray.model.forward.shared_prefixes import common_length
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -142,13 +143,6 @@ def without_frame(tokenizer: PreTrainedTokenizerBase, texts: list[str], argument
     return [bare(text) for text in texts]
 
 
-def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
-    """Return the length of the common prefix of two rows of tokens."""
-    if one == other[: len(one)]:
-        return len(one)
-    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
-
-
 def join(prompt: str, answer: str) -> str:
     """Join a prompt and its answer, with a space between them unless there is white space."""
     if not prompt or prompt[-1].isspace() or answer[:1].isspace():
@@ -206,7 +200,7 @@ def encode_answers(
     loose: dict[str, int] = {}
     for (key, prompt), row in zip(representatives.items(), joined_rows, strict=True):
         own = prompt_tokens[prompt]
-        start = common_tokens(own, row)
+        start = common_length(own, row)
         answer_tokens = row[start:]
         if as_generated:
             given = without_loose_space(tokenizer, prompt, own, loose)
@@ -238,7 +232,7 @@ def without_loose_space(
     known = {} if known is None else known
     if (word := _last_word(prompt)) not in known:
         alone, answered = token_ids(tokenizer, [word, f"{word}a"])
-        known[word] = len(alone) - common_tokens(alone, answered)
+        known[word] = len(alone) - common_length(alone, answered)
     return tokens[: len(tokens) - known[word]] or tokens
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
-from zoray.data.tokens import common_tokens
 from zoray.inference.network import Network
 from zoray.inference.questions import Question, Reading
 from zoray.model.forward.batch import IGNORED, at_masks
 from zoray.model.forward.model_loss import ModelLoss
 from zoray.model.forward.packed_rows import RowTree
+from zoray.model.forward.shared_prefixes import common_length
 from zoray.system.devices import upload
 
 _CPU_TOKENS = 1024
@@ -70,7 +70,7 @@ class Scorer:
         tokens = logits = 0
         for index in sorted(indices, key=lambda index: readings[index].tokens):
             reading = readings[index]
-            shared = common_tokens(readings[batch[-1]].tokens, reading.tokens) if batch else 0
+            shared = common_length(readings[batch[-1]].tokens, reading.tokens) if batch else 0
             scored = len({position for position in reading.positions if position >= shared})
             is_full = tokens + len(reading.tokens) - shared > self._tokens + 4 * shared
             if batch and (is_full or logits + scored > _MOST_LOGITS):
@@ -87,7 +87,7 @@ class Scorer:
         """Yield batches of rows of like length, the longest first."""
         rows = [readings[index].tokens for index in indices]
         is_cached = rows and self._network.probe and self._kind == "choices"
-        shared = common_tokens(min(rows), max(rows)) if is_cached else 0
+        shared = common_length(min(rows), max(rows)) if is_cached else 0
         batch: list[int] = []
         padding = logits = 0
         for index in sorted(indices, key=lambda index: -len(readings[index].tokens)):

@@ -22,8 +22,9 @@ from zoray.data.encoders.unread import Note, notes_of_chat, notes_of_prompt, not
 from zoray.data.labels import find_label, integer, label_key, number_of_label
 from zoray.data.prompting import VARIABLES, template_text
 from zoray.data.source import Cells, Row, find_files
-from zoray.data.tokens import CHUNK, Example, clipped, common_tokens, cut_to, join, token_ids
+from zoray.data.tokens import CHUNK, Example, clipped, cut_to, join, token_ids
 from zoray.errors import DataError
+from zoray.model.forward.shared_prefixes import common_length
 from zoray.model.weights.masked import is_masked
 from zoray.schema.prompt import MASK, evaluate
 from zoray.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
@@ -126,7 +127,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         if isinstance(first, Chat):
             self._require_one_prompt([row[:end] for row, end in zip(rows, starts, strict=True)], place)
         elif self.task.prompt is None and not first[0]:  # a script without spaces has no words to split off
-            start = min(common_tokens(row[:-1], rows[0]) for row in rows)
+            start = min(common_length(row[:-1], rows[0]) for row in rows)
         length = self.task.max_length
         longest = min(max(map(len, rows)) - start, length - min(start, length // 2))
         bos = self.tokenizer.bos_token_id
@@ -135,7 +136,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     def _require_one_prompt(self, prompts: list[Sequence[int]], place: str) -> None:
         for prompt in prompts[1:]:
             if prompt != prompts[0]:
-                shared = common_tokens(prompts[0], prompt)
+                shared = common_length(prompts[0], prompt)
                 one, other = (self.tokenizer.decode(list(row[shared : shared + 20])) for row in (prompts[0], prompt))
                 what = f"The choices answer different prompts: one has {one!r} where another has {other!r}."
                 raise DataError(what, where=place, advice="Let the choices differ only in their last message.")

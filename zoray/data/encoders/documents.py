@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from zoray.data.chat.messages import is_chat
 from zoray.data.chat.turns import excerpt
 from zoray.data.source import CONTINUED, Cells, Row
-from zoray.data.tokens import Example, common_tokens, token_ids, without_second_bos
+from zoray.data.tokens import Example, token_ids, without_second_bos
 from zoray.errors import DataError
+from zoray.model.forward.shared_prefixes import common_length
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -157,7 +158,7 @@ class Documents:
     def _without_context(self, tokens: list[int], context: str, piece: str) -> list[int]:
         """Return the tokens of a piece, from those of its context and itself."""
         context_tokens = self._without_suffix(token_ids(self._tokenizer, [context], special=True)[0])
-        if common_tokens(context_tokens, tokens) == len(context_tokens):
+        if common_length(context_tokens, tokens) == len(context_tokens):
             return tokens[len(context_tokens) :]
         return token_ids(self._tokenizer, [piece])[0] + self._suffix  # a token spans the cut
 

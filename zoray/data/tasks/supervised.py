@@ -15,10 +15,11 @@ from zoray.data.class_labels.classes import read_classes
 from zoray.data.encoders.supervised import GenerationEncoder, encode_texts
 from zoray.data.examples import Examples
 from zoray.data.source import Row
-from zoray.data.tokens import Example, common_tokens, join
+from zoray.data.tokens import Example, join
 from zoray.generation.generator import Generator
 from zoray.model.forward.batch import IGNORED, Batch, at_masks
 from zoray.model.forward.objective import Candidates, Objective, Text
+from zoray.model.forward.shared_prefixes import common_length
 from zoray.schema.prompt import label_text
 from zoray.schema.tasks.base import TaskSection
 from zoray.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
@@ -180,7 +181,7 @@ def alike(task: Task[Any]) -> list[str]:
     words = list(task.settings.label_words.values())
     prompt_end = task.settings.prompt[-1:]
     rows = task.tokenizer([join(prompt_end, word) for word in words], add_special_tokens=False)["input_ids"]
-    shared = min(common_tokens(rows[0], row) for row in rows)
+    shared = min(common_length(rows[0], row) for row in rows)
     groups: dict[tuple[int, ...], list[str]] = {}
     for word, row in zip(words, rows, strict=True):
         groups.setdefault(tuple(row[shared : shared + 1]), []).append(word)

@@ -40,6 +40,8 @@ def saved_tokens(rows: Sequence[Sequence[int]]) -> int:
 
 def common_length(one: Sequence[int], other: Sequence[int]) -> int:
     """Return the number of tokens of two rows' shared prefix."""
+    if one == other[: len(one)]:  # the usual case, and much faster
+        return len(one)
     return sum(takewhile(bool, map(operator.eq, one, other)))
 
 
