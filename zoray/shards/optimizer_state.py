@@ -48,13 +48,9 @@ class OptimizerState:
         """Return what it keeps of earlier steps because of a delay. Digests and snapshots count it as moments."""
         return {}
 
-    def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return a flat gradient in the units and the shape in which this optimizer wants it rounded."""
-        return gradient
-
     def normalized_chunks(self, gradient: torch.Tensor) -> Iterator[torch.Tensor]:
-        """Yield `normalized` in consecutive parts. A subclass may save memory by making them one at a time."""
-        yield self.normalized(gradient)
+        """Yield a flat gradient in consecutive parts, in the units and the shape in which it is to be rounded."""
+        yield gradient
 
     def check(self, commits: Sequence[Commit]) -> None:
         """Raise `NumericsError` if commits belong to another kind of optimizer."""

@@ -82,7 +82,6 @@ class ModelNames:
         """Return all tensors by the model's names. Only the factors of single experts become new, stacked tensors.
 
         Raises:
-            ImportError: Some need a conversion, which this version of peft lacks.
             ValueError, RuntimeError: The experts' factors cannot be stacked, or two tensors have the same place.
         """
         placed = [(name, tensor) for name, tensor in tensors.items() if self.has_module_of(self.tensor(name))]

@@ -129,11 +129,6 @@ class Moments(OptimizerState):
     def earlier(self) -> dict[str, torch.Tensor]:
         return {f"usual size@-{back}": sizes for back, sizes in enumerate(self._earlier_sizes, 1)}
 
-    def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
-        import torch
-
-        return torch.cat(list(self.normalized_chunks(gradient)))
-
     def normalized_chunks(self, gradient: torch.Tensor) -> Iterator[torch.Tensor]:
         """Yield a flat gradient in chunks of shape (blocks, 128), with each entry divided by its gradient scale."""
         import torch

@@ -150,9 +150,6 @@ class SavedAdapter:
             tensors = {name: tensor for name, tensor in tensors.items() if name not in unused}
         try:
             tensors = names.converted(tensors)
-        except ImportError as error:
-            advice = f"If it is from transformers 4, a newer peft converts it. Otherwise: {self._name_its_base}"
-            raise self._misfit("the model has no place for some of its weights", advice) from error
         except (ValueError, RuntimeError) as error:
             raise self._misfit(f"peft cannot convert its weights: {reason(error)}", _MERGE_EXPERTS) from error
         unplaced = [name for name in tensors if not names.has_module_of(name)]
