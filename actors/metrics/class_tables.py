@@ -1,7 +1,7 @@
 """What a classification gets wrong, as tables and warnings for the terminal and the page.
 
-A *report* is a row of the table of evaluations, or `ClassReporter.report` with a `step`. One without classes, as
-without classes, gives nothing.
+A *report* is a row of the table of evaluations, or `ClassReporter.report` with a `step`. One without classes gives
+nothing.
 """
 
 from __future__ import annotations
