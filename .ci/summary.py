@@ -13,7 +13,6 @@ from xml.etree import ElementTree
 
 _CLOSING_LINE = re.compile(r"^=+ .*(?:passed|failed|skipped|deselected|error|no tests ran).* in [\d.]+s.*", re.M)
 _FAILED_TARGET = re.compile(r"^make\[\d+\]: \*\*\* \[Makefile:\d+: (\S+)\]", re.M)
-_NOT_RUN = re.compile(r"^NOT RUN: (.+?): (.*)", re.M)
 _SLOWEST = 30
 
 
@@ -25,7 +24,7 @@ class Summary:
         times: Wall time of each part, as text.
         seconds: Wall time of each test, with its fixtures.
         known_faults: The tests that have failed as expected, with their reasons.
-        skipped: The tests and targets that did not run, by the reason.
+        skipped: The tests that did not run, by the reason.
     """
 
     times: list[str] = field(default_factory=list)
@@ -39,8 +38,6 @@ class Summary:
         """Read the output and the exit status of one `make`."""
         output = log.read_text("utf-8", errors="replace")
         self.closing_lines += _CLOSING_LINE.findall(output)
-        for name, reason in _NOT_RUN.findall(output):
-            self.skipped[reason].append(name)
         if not log.with_suffix(".status").exists():
             self.failed.append(f"make {log.stem} (killed)")
             return
@@ -70,7 +67,7 @@ class Summary:
         print(f"\nThe {_SLOWEST} slowest tests, in seconds:")
         for name, seconds in self.seconds.most_common(_SLOWEST):
             print(f"{seconds:6.1f}  {name}")
-        print("\nThe parts, of which kubernetes-image runs beside others:", *self.times, sep="\n")
+        print("\nThe parts:", *self.times, sep="\n")
 
     def show(self, allowed: list[str]) -> bool:
         """Print the list, then pytest's closing lines with the failures last. Return whether CI has passed."""

@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {name: quick, parts: test gpu kubernetes-short}
+          - {name: quick, parts: test gpu}
           - {name: slow-unit, parts: test-slow, tests: tests/unit}
           - {name: slow-other, parts: test-slow, tests: --ignore tests/unit}
     steps:

@@ -12,7 +12,7 @@ import yaml
 
 from tests.support.paths import ROOT
 
-PARTS = ("install", "test", "gpu", "test-slow", "lint", "kubernetes-image", "kubernetes-short")
+PARTS = ("install", "test", "gpu", "test-slow", "lint")
 PYTEST = f"{sys.executable} -m pytest --junitxml=$(REPORTS)/$@.xml test_sample.py"
 SAMPLED = """
 import pytest
@@ -28,16 +28,12 @@ def test_list(number): pass
 """
 
 
-def run_ci(folder, recipes=None, sample="", node="true", heading="What did not run", parts=()):
+def run_ci(folder, recipes=None, sample="", heading="What did not run", parts=()):
     """Run the real script on a Makefile with these recipes. Return its exit status, and its output after a heading."""
     shutil.copytree(ROOT / ".ci", folder / ".ci")
     recipes = dict.fromkeys(PARTS, "touch $@.done") | (recipes or {})
     (folder / "Makefile").write_text("".join(f"{target}:\n\t@{recipe}\n" for target, recipe in recipes.items()))
     (folder / "test_sample.py").write_text(f"import pytest\ndef test_good(): pass\n{sample}\n")
-    check = folder / "tests" / "kubernetes" / "node.sh"
-    check.parent.mkdir(parents=True)
-    check.write_text(f"#!/bin/sh\n{node}\n")
-    check.chmod(0o755)
     environment = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(["bash", folder / ".ci" / "run", *parts], env=environment, capture_output=True, text=True)
     return done.returncode, done.stdout.partition(heading)[2]
@@ -108,13 +104,8 @@ def test_the_jobs_of_the_workflow_run_each_part_and_a_misspelled_one_is_refused(
 
 
 def test_the_linters_have_ended_before_any_test_begins(tmp_path):
-    recipes = dict.fromkeys(("test", "gpu", "test-slow", "kubernetes-short"), "test -e lint.done")
+    recipes = dict.fromkeys(("test", "gpu", "test-slow"), "test -e lint.done")
     assert run_ci(tmp_path, recipes)[0] == 0
-
-
-def test_the_quick_tests_are_timed_without_the_images_build_beside_them(tmp_path):
-    building = "until test -e test-slow.done; do sleep 0.01; done; touch $@.done"
-    assert run_ci(tmp_path, {"kubernetes-image": building, "test": "test -e kubernetes-image.done"})[0] == 0
 
 
 @pytest.mark.every(3)
@@ -124,13 +115,6 @@ def test_a_failed_part_is_named_and_the_others_run(part, tmp_path):
     status, ending = run_ci(tmp_path, {part: "false"})
     assert status == 1 and f"make {part} " in ending
     assert {path.stem for path in tmp_path.glob("*.done")} == set(PARTS) - {part}
-
-
-@pytest.mark.parametrize(("reason", "expected"), [("the cgroups are read-only", 0), ("there is no micromamba", 1)])
-def test_kubernetes_is_left_out_only_for_a_listed_reason(reason, expected, tmp_path):
-    status, ending = run_ci(tmp_path, node=f"echo {reason}; exit 1")
-    assert status == expected
-    assert reason in ending and "make kubernetes" in ending
 
 
 def test_every_allowed_skip_exists_and_has_a_reason():
