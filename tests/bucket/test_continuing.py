@@ -26,6 +26,7 @@ def test_a_copy_keeps_the_size(runs, start, tmp_path):
     assert start("resume", f"{runs}/copy", "max_steps=2").replicas == 3
 
 
+@pytest.mark.release
 def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs):
     with pytest.raises(DataError):
         zoray("train", "--or-resume", run_file, "task.text_column=nosuchcolumn")

@@ -56,6 +56,7 @@ def test_the_policy_of_the_manual_lets_a_guest_write_only_its_own_outbox(proxy, 
     BucketMailboxes(seaweed.GUESTS_RUN).remove(["orders/test"])
 
 
+@pytest.mark.release
 def test_looking_for_guests_and_following_the_ledger_take_one_request_each(runs, proxy):
     store = RunFolder(f"{runs}/tiny").store
     boxes = store.mailboxes()

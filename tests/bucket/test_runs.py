@@ -94,6 +94,7 @@ def test_an_outage_a_snapshot_and_a_rewind_never_block_the_event_loop(runs, prox
     assert "loaded the snapshot" in command("logs", folder.address) and folder.store.names("tensorboard")
 
 
+@pytest.mark.release
 def test_a_killed_and_a_frozen_coordinator_are_replaced(runs, pool, tmp_path, monkeypatch):
     path = write_config(tmp_path, max_steps=100_000, replicas=1)
     config = load(path, [f"output_dir={runs}"])

@@ -98,7 +98,7 @@ def test_a_stored_run_evaluates(runs, name, capsys):
     assert result["loss"] == pytest.approx(RUNS[name].get("loss", last["loss"]), abs=0.02 if is_coarse else 1e-3)
 
 
-@pytest.mark.every(4)
+@pytest.mark.every(8)
 @pytest.mark.parametrize(
     "name",
     [
@@ -170,6 +170,7 @@ def test_a_stored_run_resumes_on_ray(runs, name, shared_ray, capsys):
     assert_resumed(runs / name, capsys)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("name", ["v4-python", "v9-python"])
 def test_a_run_of_another_python_resumes_with_the_call_that_its_refusal_shows(runs, name, shared_ray, capsys):
     ledger = (runs / name / "ledger/commits.bin").read_bytes()

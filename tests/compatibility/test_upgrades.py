@@ -158,7 +158,7 @@ def can_export(folder, step, target):
     return True
 
 
-@pytest.mark.every(4)
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["v5-compacted", "v6-continued", "v8-owned", "v8-pipeline"])
 def test_a_compacted_run_keeps_the_steps_that_its_limit_promises(runs, name, tmp_path):
     folder = RunFolder.find(name, str(runs))

@@ -17,6 +17,7 @@ def alone(inputs, launch):
     return launch(inputs.config(replicas=1, **ADAMW))
 
 
+@pytest.mark.release
 def test_it_learns_and_the_metrics_count_the_real_bytes(alone):
     first, *_, last = alone.folder.rows("evaluations")
     assert last["loss"] < first["loss"]

@@ -128,8 +128,7 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
     assert [row["step"] for row in ran.folder.rows("steps")] == list(range(24))
 
 
-@pytest.mark.every(2)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("estimator", ["spsa", "backprop"])
 def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, inputs, launch):
     keys = {**LONG, "check_share": 0.2, "directions": 8}
@@ -149,7 +148,7 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
     assert "r1" not in ran.coordinator.state.members and ran.logged("r1", "pass", "differs")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("stops", [False, True])
 def test_the_steps_of_two_replicas_that_disagree_are_computed_again(stops, undisturbed, inputs, launch):
     async def disturb(coordinator):

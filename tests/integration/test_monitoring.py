@@ -45,6 +45,7 @@ def rules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return Path(shutil.copy(SHIPPED / "rules.yaml", tmp_path_factory.mktemp("rules")))
 
 
+@pytest.mark.release
 def test_every_alert_fires_when_it_must_and_only_then(programs: Path, rules: Path) -> None:
     tests = []
     for case in CASES:

@@ -54,7 +54,7 @@ def test_texts(model_of, tmp_path, number, family, chat):
     assert all(outcome.differences == expected for outcome in verdicts(case, tmp_path))
 
 
-@pytest.mark.every(4)
+@pytest.mark.every(8)
 @pytest.mark.parametrize(("number", "family"), list(enumerate(CALLING, start=1)))
 def test_tools(model_of, tmp_path, number, family):
     code = {"tools": (FIND, f"{FUNCTIONS}:wait"), "calls": ("find", "find", "wait")}

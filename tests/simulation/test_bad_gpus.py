@@ -59,6 +59,7 @@ def test_the_other_gpus_train_and_a_takeover_and_a_resume_remember_the_bad_one()
     assert 0 < statuses[0].steps_redone <= 15 and len(said(world, "joins", "a/gpu1")) == 1
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("defect", ["raises in load", "dies in pass", "gives NaN"])
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_gpu_that_keeps_failing_is_left_out_and_its_machine_is_not(defect, shards):

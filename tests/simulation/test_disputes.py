@@ -207,6 +207,7 @@ def test_no_check_but_the_last_waits_for_a_slow_replica(delay):
     assert world.happened["checks"] > 5 and max(steps) < 15.0  # one of its passes takes 20 s
 
 
+@pytest.mark.every(2)
 @with_and_without_delay
 def test_a_slow_replica_is_checked_all_the_same(delay):
     world = with_a_slow_replica(80, delay, 0.25)

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 release = pytest.mark.release
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("count", "passes", "seconds", "factor"),
     [(4, GROW, 1.0, 2.2), (4, 4, 10.0, 1.4), pytest.param(16, GROW, 10.0, 1.5, marks=release)],
@@ -67,6 +68,7 @@ def test_a_fixed_batch_with_a_delay_uses_the_spot_hour():
     assert fleets.spot_hour(4, delay=1) >= 0.95
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("passes", [8, GROW])
 def test_uneven_passes_make_no_replica_seem_slow(passes):
     ratio, world = fleets.uneven_passes(passes)
@@ -124,6 +126,7 @@ def test_the_status_has_each_share_of_the_passes_and_names_a_replica_that_adds_n
     assert late.adding_nothing == ["r2 on m2"]
 
 
+@pytest.mark.release
 @schedules(2, 24)
 def test_long_runs_waste_little_once_their_faults_have_ceased(count):
     happened = sum((long_run(seed).run().happened for seed in range(count)), Counter())

@@ -65,8 +65,7 @@ def test_a_guest_gets_its_share_of_a_step_at_once(passes):
     assert simulation.happened["assignments of guests"] < 2 * 20 + 2 * passes + 10  # the first steps measure them
 
 
-@pytest.mark.slow
-@pytest.mark.every(3)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("slowness", "passes", "own", "spread"),
     [

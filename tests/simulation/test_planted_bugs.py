@@ -82,7 +82,7 @@ def blame_the_majority(state, item, wrong, right, actions):
     convict(state, item, [right[0].replica], right[1:], actions)
 
 
-@pytest.mark.every(4)
+@pytest.mark.every(8)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "name", "bug"),
@@ -106,6 +106,7 @@ def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeyp
     check_found(Simulation, monkeypatch)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("place", "name", "bug"),
     [
@@ -116,8 +117,6 @@ def test_bug_is_found(place: object, name: str, bug: Callable[..., Any], monkeyp
         (disputes, "discard_results", lambda state, names: None),
     ],
 )
-@pytest.mark.every(2)
-@pytest.mark.slow
 def test_bug_that_only_a_liar_shows_is_found(place, name, bug, monkeypatch):
     monkeypatch.setattr(place, name, bug)
     check_found(with_a_liar, monkeypatch)

@@ -47,6 +47,7 @@ def test_the_successors_of_disputed_replicas_are_checked_in_the_same_step():
     assert any_schedule(400847476).run().happened["runs ended by a dispute"]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [494771479, 1619])
 def test_pipelines_with_a_delay_take_short_steps_in_turn(seed):
@@ -74,7 +75,7 @@ def test_a_takeover_counts_the_skipped_steps_that_are_compacted():
     assert any_schedule(673217340).run().ends[-1].reason == "numerics"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_job_ends_if_every_replica_has_a_shard_on_a_bad_machine():
     assert short_run(806777273).run().happened["runs ended by work that fails on several machines, or on the only one"]
 
@@ -130,7 +131,7 @@ def test_a_last_check_of_losses_that_are_not_finite_clears_nobody(monkeypatch):
     assert world.run().happened["wrong results with a warning"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_many_schedules_do_and_every_fault_happens():
     happened = sum((any_schedule(seed).run().happened for seed in range(8, 100)), Counter())
     expected = {
@@ -187,7 +188,7 @@ def test_without_a_fault_no_pass_is_repeated_also_with_exact_timers():
     assert world.run().work.computed == 7 * 4 and not world.warnings
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_repeats_its_story_in_another_process():
     seeds = range(2, 8)
     script = f"from tests.support.simulation.__main__ import main\nfor seed in {seeds}: main(['--seed', str(seed)])"

@@ -102,8 +102,8 @@ class World:
         return [attendance(commit, SITES) for commit in commits]
 
 
+@pytest.mark.every(6)
 @pytest.mark.slow
-@pytest.mark.every(3)
 @pytest.mark.parametrize("timeout", [None, 2.0])
 @pytest.mark.parametrize(
     ("seeds", "delay"),

@@ -31,8 +31,8 @@ def said(before, after, passes, delay, kind, shards, progress=None):
     return [float(figure) for figure in re.findall(r"([\d.]+) times", "\n".join(lines))]
 
 
+@pytest.mark.every(8)
 @pytest.mark.slow
-@pytest.mark.every(4)
 @pytest.mark.parametrize(
     ("before", "after", "passes", "delay", "kind", "shards"),
     [

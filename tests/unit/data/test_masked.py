@@ -272,7 +272,7 @@ RUNS = {
 }
 
 
-@pytest.mark.every(6)
+@pytest.mark.every(12)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), [*(("roberta", name) for name in RUNS), ("bert", "head")])
 def test_a_run_is_evaluated_exported_and_served(tmp_path: Path, kind: str, name: str) -> None:

@@ -189,6 +189,7 @@ def test_a_long_row_does_not_multiply_the_memory_of_a_pass():
     assert of_texts("completions", [" the" * 4000], memory={"max_tokens": 9000}).memory.max_tokens == 9000
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(
     "recipe", [{"optimizer": "adamw"}, {"optimizer": None, "method": "curvature", "directions": 2}]
 )

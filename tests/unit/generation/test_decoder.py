@@ -68,6 +68,7 @@ def counted_tokens(model):
     return counts
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "mistral", "t5", "mamba", "rwkv"])
 def test_rows_that_join_at_any_time_get_their_own_completions(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "_ON_CPU", limits.Limits(64, 24))
@@ -163,6 +164,7 @@ def test_a_row_whose_outputs_are_not_finite_costs_no_other(tmp_path):
     assert bad.ending == "error" and [row.tokens for row in good] == [alone(model, row.prompt, 5) for row in good]
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_rows_with_any_shared_prefixes_get_their_own_completions(seed, tmp_path, monkeypatch):
     """Prefixes end inside pages and at their borders, and a row is canceled before others have read its prefix."""

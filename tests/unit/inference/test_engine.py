@@ -88,6 +88,7 @@ def test_an_evaluation_reads_longer_rows_as_a_prediction_does(tmp_path):
     assert Predictor(*stored, None).evaluate().evaluation.loss == pytest.approx(fmean(losses), rel=1e-4)
 
 
+@pytest.mark.release
 def test_a_completion_runs_to_its_stop_unless_it_is_limited(tmp_path):
     answer = "Unplug the device, wait for ten minutes, check the fuse and the cable, plug it in again, hold the reset"
     answer += " button until the light turns green, and write to us again if it still does not work."
@@ -116,6 +117,7 @@ def test_a_text_in_the_column_of_chats_is_the_users_message(tmp_path, column):
     assert run.predict(with_others, max_new_tokens=4) == run.predict(rows[1], max_new_tokens=4)
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("trainable", ["lora", "head"])
 def test_few_shot_examples_are_read_once_for_many_rows(tmp_path, trainable):
     keys = {"trainable": "head", "optimizer": None} if trainable == "head" else {}

@@ -115,6 +115,7 @@ def shards():
     end_shards()
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_any_recipe_is_scored_and_trains_the_same(recipe, runs):
@@ -139,7 +140,7 @@ def test_a_run_on_rewards_scores_the_same_model_as_a_run_on_chats(runs):
     assert scores_of(runs("evolution", *METRICS))[0] == scores_of(runs("adamw", *METRICS))[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_on_rewards_begins_with_the_score_of_the_run_that_it_continues(runs, tmp_path):
     old = runs("adamw", *METRICS)
     path = run_file(tmp_path, "calibrated reward", from_run=old.address, task=REWARD, max_steps=1, epsilon=0.5)
@@ -151,7 +152,7 @@ def test_a_run_on_rewards_begins_with_the_score_of_the_run_that_it_continues(run
     assert not any("continued" in row for row in old.rows("evaluations"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_function_gets_the_same_reference_as_a_reward_and_as_a_score(tmp_path):
     name = f"{OURS}sees_its_row"
     run = trained(tmp_path, "policy gradient", [name], task=REWARD | {"reward": [REWARD["reward"], name]}, max_steps=1)

@@ -22,6 +22,7 @@ def tickets(numbers):
     ]
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("keys", "gain"), [({}, 1.0), (OF_TRL, 0.05)], ids=["only data", "the keys of TRL"])
 def test_a_file_without_a_recipe_learns(tmp_path, keys, gain):

@@ -109,6 +109,7 @@ def test_verbs_leave_planted_files_unchanged(tmp_path, examples):
     check()
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "names",

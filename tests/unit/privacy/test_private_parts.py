@@ -56,7 +56,7 @@ def two_sites(folder):
     return {"north": {"train": north}, "south": {"train": write_rows(folder / "south.jsonl", notes(range(60, 150)))}}
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lora", "probe", "spsa", "unit", "sites"])
 def test_parts_give_the_commits_of_one_pass_for_one_charge(kind, folder):

@@ -116,8 +116,7 @@ def accepts(folder, run, key, text):
     return True
 
 
-@pytest.mark.every(3)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_commands_that_a_conversion_or_a_refusal_advises_work_for_the_run(kind, tmp_path, monkeypatch):
     def zoray(*words):

@@ -82,14 +82,14 @@ def test_each_store_computes_what_the_cpu_does(method, usual, tmp_path):
     check(tmp_path, method, [result for store in USUAL_STORES for result in usual[method, store]])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_gather_without_its_wait_stream_is_a_race(usual):
     one, other = usual[WITHOUT_WAIT]
     for shard in (one, other):  # the next block overwrites the inbox while `cat` still unpacks the last one
         assert any(re.match("race: .*copy_.*cat", fault) for fault in shard["faults"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_pipeline_sends_beside_its_work_without_a_race(tmp_path):
     cases = [("adamw", "pipeline"), ("adamw", "pipeline", "synchronize")]
     sound, broken = run(tmp_path, cases).values()

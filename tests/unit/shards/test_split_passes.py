@@ -74,7 +74,7 @@ def resident(file, *overrides):
     return result
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("store", ["zero3", "pipeline"])
 @pytest.mark.parametrize("cases", [pytest.param(USUAL, id="usual"), pytest.param(FURTHER, marks=pytest.mark.release)])
 def test_shards_write_the_commits_of_a_resident_replica_with_the_same_limit(tmp_path, store, cases):

@@ -128,6 +128,7 @@ def test_checks_between_replicas_allow_for_the_rounding_of_stored_layers(tmp_pat
     assert protocol_settings(config, 0, reply.header, is_quantized=reply.is_quantized).tolerance.bits == 16
 
 
+@pytest.mark.release
 def test_all_shards_stop_if_the_store_of_one_spoils_its_backward_pass(sharded: dict[str, list[Any]]) -> None:
     sound, faulty = sharded["faulty"]
     assert "backward pass" in sound["error"] and "lora_B" in faulty["error"]

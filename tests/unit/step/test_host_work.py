@@ -8,7 +8,7 @@ import pytest
 from tests.support.commands import PYTHON
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

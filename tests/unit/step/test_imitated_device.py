@@ -119,6 +119,7 @@ def test_a_model_reaches_the_device_tensor_by_tensor_with_the_bits_of_the_cpu(on
     assert not result["faults"]
 
 
+@pytest.mark.release
 def test_the_device_refuses_what_cuda_refuses(on_device):
     assert on_device[0] == str(["add", "backward", "generator", "index the CPU", "write a number"])
 
@@ -139,7 +140,7 @@ def test_large_attention_scores_do_not_change_what_is_sampled(on_device):
     assert on_device[1]["dpo on large activations"]["packed"]
 
 
-@pytest.mark.every(6)
+@pytest.mark.every(12)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_on_the_device_is_that_on_the_cpu(name, on_device, tmp_path):
     there = on_device[1][name]

@@ -39,7 +39,7 @@ def on_device(files, **environment):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.release] * (place > 3)) for place, name in enumerate(RUNS)]
+    "name", [pytest.param(name, marks=[pytest.mark.release] * (place > 1)) for place, name in enumerate(RUNS)]
 )
 def test_a_replayed_run_writes_the_eager_ledger(name, tmp_path):
     path = write(tmp_path / "run", RUNS[name])
@@ -81,7 +81,7 @@ def test_quantized_weights_replay(form, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.release] * (name not in ("calibrated", "dpo"))) for name in RUNS]
+    "name", [pytest.param(name, marks=[pytest.mark.release] * (name != "calibrated")) for name in RUNS]
 )
 def test_a_replayed_pass_has_few_launches_and_one_wait(name, tmp_path):
     """The delay adds some: the first pass of each step predicts the weights."""
@@ -102,6 +102,7 @@ def assert_tokens_are_replays(result):
     assert sum(token["waits"] for token in replayed) <= len(replayed) / 4
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("name", SAMPLING)
 def test_a_token_is_one_replay_and_changes_no_sample(name, tmp_path):
     (result,) = on_device([write(tmp_path / "run", SAMPLING[name], longest=3)])
@@ -109,18 +110,21 @@ def test_a_token_is_one_replay_and_changes_no_sample(name, tmp_path):
     assert has_the_eager_bits(result) and not about_graphs(result)
 
 
+@pytest.mark.release
 def test_rows_that_join_get_the_same_completions_from_replays(tmp_path):
     (result,) = on_device([write(tmp_path / "run", ADAMW | {"run_name": "serving"})])
     assert_tokens_are_replays(result)
     assert result["replayed"]["completions"] == result["eager"]["completions"]
 
 
+@pytest.mark.release
 def test_a_token_whose_replay_is_wrong_runs_eagerly(tmp_path):
     keys = SAMPLING["policy gradient"] | {"run_name": "frozen-positions", "max_steps": 1}
     (result,) = on_device([write(tmp_path / "run", keys, longest=3)])
     assert has_the_eager_bits(result) and len(about_graphs(result)) == 1
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("fault", ["frozen-length", "moved-buffer"])
 def test_a_planted_fault_spoils_the_ledger_only_without_the_guard(fault, tmp_path):
     names = [fault, f"{fault}-unguarded"]
@@ -130,6 +134,7 @@ def test_a_planted_fault_spoils_the_ledger_only_without_the_guard(fault, tmp_pat
     assert len(about_graphs(guarded)) == (fault == "frozen-length")  # moved weights only need new graphs
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize(("fault", "cause"), [("waiting-model", "synchronizing"), ("full-memory", "memory")])
 def test_a_run_says_once_that_it_goes_on_without_graphs(fault, cause, tmp_path):
     (result,) = on_device([write(tmp_path / "run", ADAMW | {"run_name": fault, "max_steps": 5}, longest=3)])

@@ -41,6 +41,7 @@ def start(path, *overrides, after=None, spoil=lambda model: None):
     return reply, len(forwards), repr(actor.checked.worker.run_pass(0, 0))
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["resident", "streamed"])
 @pytest.mark.parametrize("keys", [{}, CALIBRATED, ADAMW], ids=["all weights", "calibrated", "adamw"])
@@ -106,7 +107,7 @@ def start_shards(folder, tiny_model, **keys):
     return [json.loads(text.splitlines()[-1]) for text in texts]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("keys", [CALIBRATED, ADAMW], ids=["calibrated", "adamw"])
 def test_shards_gather_the_model_nine_times_at_the_start_and_twice_at_a_join(tmp_path, tiny_model, keys):
     for first, later in start_shards(tmp_path, tiny_model, **keys):

@@ -83,6 +83,7 @@ def test_idle_models_give_way_to_training_and_when_memory_is_short(built, monkey
     assert children[2].end.called
 
 
+@pytest.mark.release
 def test_the_process_stays_until_it_is_closed_or_dropped(built, monkeypatch, tmp_path):
     monkeypatch.setenv("ZORAY_CACHE", str(tmp_path))
     others = set(psutil.Process().children())

@@ -261,7 +261,7 @@ CHECKS = {
 }
 
 
-@pytest.mark.every(6)
+@pytest.mark.every(12)
 @pytest.mark.parametrize("name", [*CASES, *(pytest.param(name, marks=pytest.mark.release) for name in MORE_CASES)])
 def test_it_gives_the_scores_of_the_run(name, tmp_path, capsys):
     model, task, rows, keys = (CASES | MORE_CASES)[name]

@@ -45,6 +45,7 @@ def greedy(folder):
     return model.generate(PROMPT, do_sample=False, max_new_tokens=24)[0, PROMPT.shape[1] :].tolist()
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("keys", [{"method": "evolution"}, {"optimizer": "adamw"}], ids=["spsa", "policy gradient"])
 def test_the_export_of_a_run_on_rewards_decodes_greedily(tmp_path, keys, capsys):
     plain = greedy(MODEL)

@@ -45,6 +45,7 @@ def train(zoray, folder, task, **keys):
     return RunFolder(folder / "runs" / "r"), said
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("compact", [False, True])
 def test_commands_take_the_best_default_evaluation(compact, zoray, tmp_path):
     run, said = train(zoray, tmp_path, letters(tmp_path), max_steps=60, compact=compact)

@@ -28,6 +28,7 @@ for spare in (0, 1 << 40):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("memory", ["resident", "streamed"])
 def test_only_a_model_that_does_not_fit_stays_on_the_cpu_and_says_so(memory, tmp_path):
     keys = ADAMW | {"max_steps": 1, "memory": {"kind": memory}, "run_name": "r", "output_dir": str(tmp_path)}

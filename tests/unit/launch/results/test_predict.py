@@ -65,6 +65,7 @@ TASKS = {
 }
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
 def test_the_results_are_those_of_the_cards_code(name, zoray, tmp_path):

@@ -169,6 +169,7 @@ def test_keys_that_differ_from_row_to_row_get_no_cell_in_every_row(run, zoray, m
     assert zoray("predict", run, "flat.jsonl", "--to", "out.jsonl").status == 0
 
 
+@pytest.mark.every(2)
 @pytest.mark.parametrize("moment", ["step_to_load", "load"])
 def test_a_run_that_compacts_meanwhile_costs_no_prediction(moment, tmp_path, monkeypatch):
     keys = {"compact": True, "save_steps": 2, "save_total_limit": 1, "load_best_model_at_end": False}

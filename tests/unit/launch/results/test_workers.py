@@ -82,6 +82,7 @@ def train(head, **keys):
     return str(head / "runs/r")
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", RUNS)
 def test_workers_without_the_heads_files_give_the_results_of_one_process(kind, head, zoray, monkeypatch):

@@ -141,7 +141,7 @@ def raising(kind, error):
     return fail
 
 
-@pytest.mark.every(4)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("recipe", "fault", "ending", "overrides"),
     [

@@ -60,7 +60,7 @@ def check_passes(run: BuiltRun, family: str) -> None:
         assert runner.packed == (family in PACKED)
 
 
-@pytest.mark.every(9)
+@pytest.mark.every(18)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_adamw(family: str, tmp_path: Path) -> None:
     tokens = ["the", "fox"]
@@ -72,7 +72,7 @@ def test_adamw(family: str, tmp_path: Path) -> None:
     assert layers == documented_layers()[family]
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.parametrize(
     ("family", "trainable"),
     [

@@ -23,7 +23,7 @@ from zoray.step.loading.load import load_model
 LORA = {"lora": {"r": 1, "target_modules": "all-linear"}}
 
 
-@pytest.mark.every(2)
+@pytest.mark.every(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bits", "trainable"), [(4, LORA), (8, "head"), (4, "subspace"), (4, {"subspace": {"bases": "weights"}})]

@@ -233,6 +233,7 @@ print("has torch:", "torch" in sys.modules)
 """
 
 
+@pytest.mark.release
 def test_a_head_makes_the_dry_run_and_does_not_keep_torch(write: Write) -> None:
     published = LLAMA | {"architectures": ["LlamaForCausalLM"]}  # without it, only transformers knows the model's kind
     path = write(published, optimizer="adamw", trainable={"lora": {"target_modules": ["no_such_layer"]}})

@@ -270,7 +270,7 @@ def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     assert int(subprocess.check_output([sys.executable, "-c", code], env=os.environ | other)) == TRIAL_DIGEST
 
 
-@pytest.mark.every(6)
+@pytest.mark.every(12)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",

@@ -145,7 +145,7 @@ def size_at(config: RunConfig, step: int) -> int:
     return sizes[max(first for first in sizes if first <= step)]
 
 
-@pytest.mark.every(9)
+@pytest.mark.every(18)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_follows_its_schedule(kind: str) -> None:
     config = configure(KINDS[kind])

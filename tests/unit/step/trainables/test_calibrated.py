@@ -227,6 +227,7 @@ def test_the_adapter_of_a_classifier_has_the_pooler_that_the_checkpoint_lacks(tm
     torch.testing.assert_close(adapted(TOKENS).logits, run.model(TOKENS).logits, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "task"), [("causal_lm", {}), ("reward", REWARD)])
 def test_adamw_starts_from_the_factors_and_trains_them(kind: str, task: dict[str, Any], tmp_path: Path) -> None:
@@ -245,6 +246,7 @@ def test_adamw_trains_the_whole_rank_if_the_examples_have_fewer_directions(tmp_p
     assert all(weight.any(0).all() for name, weight in run.model.named_parameters() if ".lora_B." in name)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"quantization": {"bits": 4}}, {"kind": "reward", "task": REWARD}], ids=str)
 def test_a_streamed_replica_calibrates_as_a_resident_one(keys: dict[str, Any], tmp_path: Path) -> None:

@@ -79,8 +79,7 @@ def test_it_begins_at_pefts_loss_and_exports_for_the_same_base(form, keys, base,
 CALIBRATED = {"trainable": {"calibrated": {"r": 2, "examples": 4}}, "method": "grouped", "learning_rate": 0.1}
 
 
-@pytest.mark.every(4)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("form", FORMS)
 def test_calibrated_adapters_go_on_top_and_export_as_one(form, base, tmp_path):
     adapter = save_adapter(base, tmp_path / "sft", **FORMS[form])

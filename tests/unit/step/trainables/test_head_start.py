@@ -37,6 +37,7 @@ def zoray(*words):
     return CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False, env={"COLUMNS": "1000"}).output
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [{}, {"class_weight": "balanced"}, {"multi_label": True}], ids=str)
 def test_step_0_is_what_the_recipe_head_converges_to(task, tmp_path):
@@ -126,6 +127,7 @@ def test_hidden_data_start_at_zero_and_are_checked_with_the_seeded_head(tmp_path
     assert checked and all(checked) and not head.weight.any() and reply.header["new_head"]["start"] == "zero"
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["bert", "roberta"])
 def test_an_encoders_adapter_is_exported_with_its_frozen_hidden_layer(model, tmp_path):
@@ -149,8 +151,7 @@ def shards():
     end_shards()
 
 
-@pytest.mark.slow
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.usefixtures("shards")
 @pytest.mark.parametrize("keys", [ADAMW | {"trainable_tokens": ["a"]}, CALIBRATED], ids=["adamw", "calibrated"])
 @pytest.mark.parametrize("kind", ["streamed", "zero3", "pipeline"])

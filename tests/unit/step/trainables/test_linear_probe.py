@@ -53,7 +53,7 @@ def test_only_the_rows_that_it_reads_are_tokenized(tmp_path: Path) -> None:
     assert len({task.digest for task in tasks}) == 3, "each seed takes others"
 
 
-@pytest.mark.every(3)
+@pytest.mark.every(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("adapter", [False, True])
@@ -84,6 +84,7 @@ def test_a_run_is_verified_and_exported(
     assert float((expected - read["logits"]).abs().max()) > 0.05
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "roberta", "llama"])
 def test_a_classification_head_learns_and_is_exported(kind: str, tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ def subspace_run(folder: Path, model: str = "llama", **settings: Any) -> BuiltRu
     return build_run(folder, model, trainable={"subspace": {"numbers": 14, **settings}}, **keys)
 
 
+@pytest.mark.every(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "bases"), [("llama", "gradient"), ("gpt2", "weights"), ("opt", "inputs")])
 def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) -> None:
@@ -56,7 +57,7 @@ def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) 
         torch.testing.assert_close(exported(tokens).logits, expected, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_bases_from_a_gradient_learn_most_and_others_never_run_backwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
