@@ -32,7 +32,7 @@ from launch.training.train import train
 from tests.support import metric_functions
 from tests.support.paths import MODEL
 from tests.support.without_ray import _shards, end_shards, without_ray
-from zoray.errors import ConfigError, ZorayError
+from zoray.errors import ConfigError, NumericsError, ZorayError
 from zoray.ledger.evaluation import Evaluation, MetricSums
 from zoray.run.folder import RunFolder
 from zoray.run.interim import has_interim_evaluations
@@ -91,6 +91,15 @@ def run_file(place, recipe="adamw", metrics=METRICS, held_out=HELD_OUT, **keys):
 def trained(place, *arguments, **keys):
     with without_ray():
         train(str(run_file(place, *arguments, **keys)), [])
+    return RunFolder(place / "run")
+
+
+def ended(place, *arguments, **keys):
+    """As `trained`, but the run may end worse than it began: two steps change a score of many rows by chance."""
+    try:
+        trained(place, *arguments, **keys)
+    except NumericsError as error:
+        assert "ends clearly worse" in str(error)
     return RunFolder(place / "run")
 
 
@@ -197,9 +206,9 @@ def test_other_weight_stores_give_the_same_scores_and_train_the_same(kind, recip
     """Of 70 rows, each of two shards gets a group."""
     memory = {"kind": kind, "shards": 1 if kind == "streamed" else 2}
     keys = {"held_out": range(100, 170), "max_steps": 2, "eval_steps": 1}
-    resident = trained(tmp_path_factory.mktemp("resident"), recipe, **keys)
-    unscored = trained(tmp_path_factory.mktemp("unscored"), recipe, [], memory=memory, **keys)
-    scored = trained(tmp_path_factory.mktemp("scored"), recipe, memory=memory, **keys)
+    resident = ended(tmp_path_factory.mktemp("resident"), recipe, **keys)
+    unscored = ended(tmp_path_factory.mktemp("unscored"), recipe, [], memory=memory, **keys)
+    scored = ended(tmp_path_factory.mktemp("scored"), recipe, memory=memory, **keys)
     assert scores_of(scored) == scores_of(resident) and commits_of(scored) == commits_of(unscored)
 
 
