@@ -170,11 +170,14 @@ def measure(part: str, model: str, keys: Sequence[str]) -> list[Row]:
     print(f"measuring: {part}", file=sys.stderr, flush=True)
     try:
         with TemporaryDirectory() as folder:
-            return PARTS[part](Path(folder), model, keys)
+            rows = PARTS[part](Path(folder), model, keys)
     except (ZorayError, ChildProcessError, torch.OutOfMemoryError) as error:
         print(error, file=sys.stderr)
         last_line = str(error).strip().splitlines()[-1].replace("|", "/")
         return [Row(part, f"failed: {last_line}", has_failed=True)]
+    for row in rows:
+        print(f"{row.title}: {row.value}", file=sys.stderr, flush=True)
+    return rows
 
 
 def main() -> int:
