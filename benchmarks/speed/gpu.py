@@ -145,8 +145,12 @@ def command(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
     whole_command.write_data(folder, data[whole_command.HELD_OUT :], data)
     measured, run = whole_command.compare(folder, model, keys, ["grouped by length"])
     _, again = whole_command.train_zoray(folder, model, keys, "again")
-    shown = "{ratio:.2f}; {ours:,.3f} / {baseline:,.3f}"
-    rows = [Row(f"`zoray train`: {figure.key}", shown.format_map(figure.values)) for figure in measured]
+    rows = []
+    for figure in measured:
+        ratio = f"{figure.values['ratio']:.2f}; " if "ratio" in figure.values else ""  # losses have none
+        rows.append(
+            Row(f"`zoray train`: {figure.key}", ratio + "{ours:,.3f} / {baseline:,.3f}".format_map(figure.values))
+        )
     return [*rows, same_ledger("command", [run, again])]
 
 
