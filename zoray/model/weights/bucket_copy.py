@@ -23,7 +23,8 @@ _PARTIAL = ".partial"
 def copy_missing(files: Sequence[stores.File], folder: Path, last: str) -> None:
     """Download the files that a folder lacks, or wait for the process that does. The one called `last` comes last."""
     meter = _Meter(files, folder)
-    staging = folder / f"{_PARTIAL}-{secrets.token_hex(8)}"  # on some shared disks, each machine gets the lock
+    # Beside the folder, which other processes may list meanwhile. On some shared disks, each machine gets the lock.
+    staging = Path(f"{folder}{_PARTIAL}-{secrets.token_hex(8)}")
     lock = FileLock(f"{folder}.lock")
     while not lock.is_locked:
         try:
@@ -31,7 +32,7 @@ def copy_missing(files: Sequence[stores.File], folder: Path, last: str) -> None:
         except Timeout:
             meter.look()
     try:
-        for other in folder.glob(f"{_PARTIAL}*"):
+        for other in _stagings(folder):
             if proof := Proof.by_age(other):
                 remove_tree(other, proof, ignore_errors=True)
         staging.mkdir()
@@ -39,7 +40,7 @@ def copy_missing(files: Sequence[stores.File], folder: Path, last: str) -> None:
         with ThreadPool(_FILES_AT_ONCE) as threads:  # an interrupted process does not wait for these
             for is_last in (False, True):
                 group = [file for file in missing if (file.name == last) == is_last]
-                copies = threads.map_async(partial(_copy, staging=staging), group, chunksize=1)
+                copies = threads.map_async(partial(_copy, staging=staging, folder=folder), group, chunksize=1)
                 while not copies.ready():
                     copies.wait(_WATCH_INTERVAL)
                     meter.look()
@@ -49,12 +50,17 @@ def copy_missing(files: Sequence[stores.File], folder: Path, last: str) -> None:
         lock.release()
 
 
-def _copy(file: stores.File, staging: Path) -> None:
+def _stagings(folder: Path) -> list[Path]:
+    """Return the folders in which unfinished downloads into a folder keep their files."""
+    return list(folder.parent.glob(f"{folder.name}{_PARTIAL}*"))
+
+
+def _copy(file: stores.File, staging: Path, folder: Path) -> None:
     stores.download([file], staging)
     arrived = staging / file.name
     with arrived.open("rb") as written:
         stores.flush_to_disk(written.fileno())
-    arrived.replace(staging.parent / file.name)
+    arrived.replace(folder / file.name)
 
 
 def _written_bytes(path: Path) -> int:
@@ -75,7 +81,7 @@ class _Meter:
         self._ticker = Ticker()
 
     def look(self) -> None:
-        places = [*self._folder.glob(f"{_PARTIAL}*"), self._folder]
+        places = [*_stagings(self._folder), self._folder]
         arrived = sum(max(_written_bytes(place / name) for place in places) for name in self._names)
         if arrived != self._arrived:
             self._arrived = arrived

@@ -3,6 +3,7 @@
 import json
 import os
 import threading
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -74,11 +75,26 @@ def test_a_buckets_finished_files_are_kept_and_its_progress_is_seen(tmp_path, mo
     assert asked[2:] == ["2.safetensors", "config.json"] and len(list(folder.iterdir())) == 3
 
 
+def test_a_model_from_a_bucket_has_only_its_own_files_while_they_arrive(tmp_path, monkeypatch):
+    """A shard that finds config.json checks the folder at once, while the other may still be tidying up."""
+    (folder := tmp_path / "model").mkdir()
+    seen = set()
+
+    def download(some, staging):
+        (staging / some[0].name).touch()
+        seen.update(os.listdir(folder))
+
+    monkeypatch.setattr(files, "download", download)
+    listed = [SimpleNamespace(name=name, size=0) for name in ("1.safetensors", "config.json")]
+    bucket_copy.copy_missing(listed, folder, "config.json")
+    assert seen == {"1.safetensors"}
+
+
 def test_another_machines_copy_from_a_bucket_stays_until_it_is_old(tmp_path):
-    for name in (".partial", ".partial-old", ".partial-new"):
-        (tmp_path / "model" / name).mkdir(parents=True)
-        (tmp_path / "model" / name / "1.safetensors").touch()
-        os.utime(tmp_path / "model" / name, (0, 0))
-    os.utime(tmp_path / "model/.partial-old/1.safetensors", (0, 0))
+    for name in ("model.partial", "model.partial-old", "model.partial-new"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "1.safetensors").touch()
+        os.utime(tmp_path / name, (0, 0))
+    os.utime(tmp_path / "model.partial-old/1.safetensors", (0, 0))
     bucket_copy.copy_missing([], tmp_path / "model", "config.json")
-    assert sorted(os.listdir(tmp_path / "model")) == [".partial", ".partial-new"]
+    assert sorted(path.name for path in tmp_path.glob("*.partial*")) == ["model.partial", "model.partial-new"]
