@@ -41,6 +41,7 @@ def test_schedules_with_guests_sites_and_a_changing_batch_end_in_the_ledger_of_t
         simulation.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grow", [None, "noise"])
 def test_a_guest_with_wrong_weights_answers_for_its_steps_under_a_lead_that_was_lost(grow):
     simulation = with_any_faults(9, grow)

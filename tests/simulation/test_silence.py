@@ -110,6 +110,7 @@ def test_a_silent_joiner_gets_no_pass_and_holds_up_no_start():
     assert played.sizes == [4, 4] and played.happened["replicas lost"] == 1
 
 
+@pytest.mark.slow
 def test_uneven_shares_cost_what_is_reported_and_a_delay_recovers_most_of_it():
     def idle(delay):
         times = TraceSimulation(present("abcde"), 150.0, passes=6, delay=delay, check_share=0.0).play().times

@@ -202,6 +202,7 @@ def test_a_request_gets_the_tokens_of_training(request_keys, text):
     assert served(make_config(COMPLETION), "<s> $A </s>", **request_keys) == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", [CHATML, WITH_DEFAULT_SYSTEM, INSTRUCTIONS, *TEMPLATES.values()])
 def test_each_template_knows_its_own_texts(source):
     tokenizer = make_tokenizer(template=source.replace("{{ strftime_now", "Date: {{ strftime_now"))

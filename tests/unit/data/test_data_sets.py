@@ -86,6 +86,7 @@ def test_documents_stay_documents(configure, caplog):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("top", ["Text\n\n", "Tickets, March\n,\n", "Exported by,Anna\n", "# label,text\n"])
 @pytest.mark.parametrize("suffix", [".csv", ".txt", ".xlsx"])
 def test_titles_and_empty_rows_neither_hide_the_form_nor_count(configure, tmp_path, top, suffix):
@@ -138,6 +139,7 @@ def test_names_that_look_like_numbers_need_no_max_steps(tmp_path):
         load(tmp_path / "run.yaml", ["eval_steps=1"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "keys", "value", "remedy"),
     [
@@ -174,6 +176,7 @@ def test_output_in_any_locale(configure, tmp_path, locale):
     assert b"[[\\u6c34]]" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "answer", "keys", "right"),
     [

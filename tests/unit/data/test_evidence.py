@@ -18,6 +18,7 @@ PADDED = {"input_ids": [*IDS, 0], "attention_mask": [1] * 5 + [0]}
 IMAGE = {"bytes": None, "path": "a.png"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "keys"),
     [

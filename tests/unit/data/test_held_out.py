@@ -66,6 +66,7 @@ def zoray(*words):
     return " ".join(result.output.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("split_by", FIRST_HELD_OUT)
 def test_a_rows_content_decides_its_side_in_any_format_and_order(split_by):
     training, held_out = sides(opened(LABELS | {"train": saved(ROWS * 2), "eval_share": 0.2, "split_by": split_by}))
@@ -255,6 +256,7 @@ def test_a_converted_file_holds_its_share_out(key):
     assert config.task.eval_share == 0.1 and config.eval_steps == 5
 
 
+@pytest.mark.slow
 def test_held_out_examples_that_are_trained_on_leave_the_scores_and_are_named():
     held_out = [{"text": "new", "label": 0}, ROWS[7], {"text": "newer", "label": 1}, ROWS[199]]
     keys = LABELS | {"train": saved(ROWS), "eval": saved(held_out, "eval.jsonl")}

@@ -43,6 +43,7 @@ def check(config, labels, names, numbers, warning):
     assert read_classes(config) == read_classes(config), "the cache gives the same"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".jsonl", ".csv"])
 @pytest.mark.parametrize(
     ("labels", "names", "numbers", "warning"),

@@ -102,6 +102,7 @@ def plain_loss(model: Any, tokenizer: Any, data: str) -> float:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompt", "text", "expected"),
     [

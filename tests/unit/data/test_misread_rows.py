@@ -53,6 +53,7 @@ def test_a_closing_tag_is_kept(shown):
     assert shown({"messages": CHAT}, {"chat_template": TAGGED})["trained_text"] == f"<a>Monday.</a>{EOS}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "row",
     [
@@ -73,6 +74,7 @@ def test_a_begun_answer_is_continued(shown):
     assert (example["text"], example["warnings"]) == (f"{ASKED}It is:", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "task", "fact"),
     [

@@ -31,6 +31,7 @@ def configure(folder, cells, *overrides):
     return load(folder / "run.yaml", overrides)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "names"),
     [

@@ -60,6 +60,7 @@ def test_a_doubtful_classification_trains_with_a_warning(configure, data, fact):
     assert config.task.kind == "classification" and fact in " ".join(opened(config).warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", ["#.png", ["a.png"], {"bytes": b"\x89", "path": "a"}])
 @pytest.mark.parametrize(
     "columns", [{"prompt": "a #", "completion": "b"}, {"prompt": "a #", "chosen": "b", "rejected": "c"}]

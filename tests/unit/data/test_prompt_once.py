@@ -92,6 +92,7 @@ def test_answers_that_begin_with_the_prompt_get_no_second_one(tmp_path, row, exp
     assert text == expected and len(warnings) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "warns"),
     [

@@ -164,6 +164,7 @@ def test_changed_files_are_tokenized_again(machines: Machines) -> None:
     assert machines.open().digest != before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [PAIRS, CLASSES])
 def test_a_copy_of_the_data_finds_the_tokens(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, task: dict[str, Any]
@@ -215,6 +216,7 @@ def test_drafts_of_other_code_are_not_mixed_in(machines: Machines, monkeypatch: 
     assert machines.open().digest == machines.open(shares=False).digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["drafts", "parts"])
 def test_tokens_that_do_not_fit_leave_the_disk_to_the_ledger(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, folder: str
@@ -236,6 +238,7 @@ def test_a_link_in_a_run_is_not_followed(machines: Machines) -> None:
     assert run.read("turns/file") is None and run.read("folder/rows.jsonl") is None
 
 
+@pytest.mark.slow
 def test_a_damaged_draft_or_a_missing_part_is_made_again(machines: Machines) -> None:
     whole = facts(machines.open(shares=False))
     with pytest.raises(KeyboardInterrupt):

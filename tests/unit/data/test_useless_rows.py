@@ -47,6 +47,7 @@ def run_file(folder, rows, task, name="rows.jsonl", **keys):
     return str(folder / "run.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "task", "parts"),
     [

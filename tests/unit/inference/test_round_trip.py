@@ -80,6 +80,7 @@ def test_a_completion_keeps_its_white_space(tmp_path, model, prompt, completion)
     assert round_trip(tmp_path, model, row, prompt="{question}", chat=False) == (completion, completion)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["plain", "trims", "replaces the stop token", "has channels", "ends the chat with EOS"]
 )

@@ -50,6 +50,7 @@ def counting(reads: list[int]) -> Files:
     return Files(read=lambda fd, size, at: reads.append(size) or os.pread(fd, size, at))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tail", [50, 1000, 5000, 14_000, 15_000])
 @pytest.mark.parametrize("grow", ["replicas", "noise"])
 def test_opened_quickly_it_is_the_same(tail: int, grow: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,6 +64,7 @@ def test_opened_quickly_it_is_the_same(tail: int, grow: Any, tmp_path: Path, mon
         assert [next(ledger.commits(step)) for step in range(100)] == commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [10, 20, 35, 70, 98])
 @pytest.mark.parametrize("byte", [3, HEADER_SIZE + 14], ids=["length", "content"])
 def test_damage_is_found_and_repaired(step: int, byte: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,6 +89,7 @@ def test_a_long_ledger_is_hardly_read_for_its_schedule(tmp_path: Path, monkeypat
     assert sum(reads) < (tmp_path / "commits.bin").stat().st_size / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_the_schedule_gives_the_same_paces_and_they_pass_the_check(seed: int, tmp_path: Path) -> None:
     draw = random.Random(seed)
@@ -120,6 +123,7 @@ def test_the_schedule_of_a_cut_ledger_goes_on_as_the_run_file_says(tmp_path: Pat
         assert recorded_schedule(ledger, pacing) == {0: 8, 60: 400}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "change", "word"),
     [

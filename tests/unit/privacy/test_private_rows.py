@@ -87,6 +87,7 @@ def test_the_preview_counts_equal_rows(folder, capsys):
     assert "43 rows, of which 5 are equal" in printed.out and "5 of 43" in printed.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_out", [["data/notes.jsonl"], "data/note*", "link.jsonl", "copies/notes.csv"])
 def test_training_rows_are_no_held_out_data_under_any_spelling(folder, held_out):
     config = configure(folder, {"public_eval": True}, {"train": "data", "eval": held_out})

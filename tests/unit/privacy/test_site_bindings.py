@@ -112,6 +112,7 @@ def test_all_keys_of_a_task_are_fixed_and_so_bound_unless_they_only_name_somethi
         assert not section.has_targets or free <= {"train", "eval", "functions_dir", "template"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "fields"),
     [

@@ -314,6 +314,7 @@ def test_a_bucket_keeps_few_objects_and_its_fences(s3, monkeypatch):
         RunFolder(folder.address).store.open_ledger(repair=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "best", "kept"),
     [

@@ -35,6 +35,7 @@ def advance(replica: Replica) -> None:
     replica.apply(make_commit(replica.step, 2.0**-7, 1.0, 1.0, [99], bytes(32)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "call", "is_whole"),
     [(shutil, "disk_usage", False), (Path, "mkdir", False), (Path, "open", False), (os, "fsync", True)],

@@ -45,6 +45,7 @@ def steps(losses, **columns):
     return [{"step": step, "loss": loss, "gradient_rms": 1.0, **columns} for step, loss in enumerate(losses)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4, 12, 100])
 @pytest.mark.parametrize("kind", ["normal", "exponential", "coin"])
 def test_noise_alone_fails_next_to_no_run(kind, count):

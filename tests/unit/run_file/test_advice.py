@@ -168,6 +168,7 @@ def test_each_way_out_of_an_error_of_the_schema_gives_a_run(run, wrong, folder):
         assert problems(folder, keys) == [], problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "theirs", "step", "a_pass"),
     [

@@ -73,6 +73,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
     assert run.eval_steps is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "words"),
     [

@@ -115,6 +115,7 @@ def test_texts_of_axolotl(entry, read, named, convert):
     check(convert(axolotl(entry), rows=[row(f"{read} {named}")]), read, named)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "read", "named"),
     [
@@ -137,6 +138,7 @@ def test_pairs_of_axolotl(entry, read, named, convert):
     check(convert(axolotl(entry, rl="dpo"), rows=[row(f"{read} {named}")]), read, named)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stage", "entry", "read", "named"),
     [

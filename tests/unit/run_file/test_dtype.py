@@ -24,6 +24,7 @@ def test_cpus_have_float32_and_a_given_dtype_stays(read):
     assert read("gpus_per_replica=1", "dtype=float32").with_dtype("bfloat16").dtype == "float32"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys", [[], [SPSA], [SPSA, "epsilon=0.001"], [SPSA, "epsilon=0.003"], ["trainable=subspace"], ["optimizer=muon"]]
 )

@@ -53,6 +53,7 @@ def test_a_start_names_the_method_the_trainable_and_the_distinct_examples(keys, 
     assert [word for word in words if word not in line] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "loss"),
     [
@@ -70,6 +71,7 @@ def test_a_file_without_a_recipe_has_adamw_with_lora(keys, loss, folder):
     assert config == loaded(folder, keys | ADAMW) == loaded(folder, keys | {"estimator": "backprop"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", [{}, CALIBRATED, HEAD, CURVATURE, {"find_rate": True}, {"optimizer": "muon"}])
 def test_no_number_changes_the_method(recipe, folder):
     config = loaded(folder, WORDS | recipe)
@@ -79,6 +81,7 @@ def test_no_number_changes_the_method(recipe, folder):
         assert (method_keys(other), other.trainable_name) == (method_keys(config), config.trainable_name), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "of_spsa", "method"),
     [

@@ -123,6 +123,7 @@ def test_data_that_only_the_cluster_has(tmp_path: Path, model: Path, keys: list[
         load(run_file(tmp_path, model, []), ["task.train=/volume/rows.jsonl", *keys])
 
 
+@pytest.mark.slow
 def test_an_encoder_decoder_shows_its_source_and_its_target(
     tmp_path: Path, tiny_model: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -24,6 +24,7 @@ def config(tmp_path):
     return read
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trainable", "task", "kind", "method"),
     [

@@ -80,6 +80,7 @@ def test_epochs_become_steps(keys, steps, configure):
     assert configure(f"optimizer=adamw num_train_epochs=2.5 {keys}").max_steps == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "advised"),
     [

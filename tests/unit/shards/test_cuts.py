@@ -33,6 +33,7 @@ def test_the_frozen_third_of_calibrated_is_divided_too():
     assert plan_cuts(config(2, "calibrated", WORDS), [10] * 9, head=10) == ((0, 1, 1, 1, 1, 1, 0, 0, 0), 3)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=40)
 @given(
     strategies.lists(strategies.integers(1, 100), min_size=5, max_size=40),

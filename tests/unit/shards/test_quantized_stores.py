@@ -111,6 +111,7 @@ def test_loading_tells_of_its_progress(
     assert len({record.getMessage() for record in caplog.records if record.name == "zoray.progress"}) > 10
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("kind", ["nf4", "fp4"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

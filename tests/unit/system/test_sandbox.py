@@ -54,6 +54,7 @@ def test_the_environment_is_empty(is_sandboxed, monkeypatch):
     assert holds("assert set(os.environ) <= {'PWD', 'LC_CTYPE', '__CF_USER_TEXT_ENCODING'}")
 
 
+@pytest.mark.slow
 def test_the_users_files_are_out_of_reach(is_sandboxed, tmp_path):
     notes = tmp_path / "notes.txt"
     notes.write_text("mine")
@@ -63,6 +64,7 @@ def test_the_users_files_are_out_of_reach(is_sandboxed, tmp_path):
     assert notes.exists() == is_sandboxed
 
 
+@pytest.mark.slow
 def test_the_network_and_other_processes_are_out_of_reach(is_sandboxed):
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert holds(f"socket.create_connection({server.getsockname()}, 2)") != is_sandboxed

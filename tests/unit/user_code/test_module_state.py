@@ -196,6 +196,7 @@ def with_results(own_module, tmp_path, statements):
     return module, results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [

@@ -291,6 +291,7 @@ def test_noisy_samples_rarely_mislead(share, spread):
     assert wrong <= 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pacing", "replicas", "parts"),
     [

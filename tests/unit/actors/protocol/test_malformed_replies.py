@@ -165,6 +165,7 @@ def cut(result, **lengths):
     return replace(result, sketches=replace(result.sketches, **parts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "result", "defect"),
     [

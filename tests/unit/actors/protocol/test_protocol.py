@@ -309,6 +309,7 @@ def test_a_first_direction_without_a_finite_loss_does_not_end_the_run() -> None:
     assert [action.commit.step for action in of(AppendCommit, run.log)] == [0]
 
 
+@pytest.mark.slow
 def test_work_for_an_answer_does_not_grow_with_the_replicas() -> None:
     def calls(replicas: int) -> int:
         run, count = Run(directions=2 * replicas), 0

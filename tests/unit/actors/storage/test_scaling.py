@@ -69,6 +69,7 @@ def test_scale_turns_growth_on_and_off_and_later_jobs_know(make):
     assert seen == [(grow, grow) for grow in (None, "replicas", "replicas", None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "most"), [({"max_steps": 600}, 8), ({"max_steps": 9000}, 16)])
 def test_the_batch_grows_beyond_twice_the_first_once_the_noise_is_measured(make, monkeypatch, keys, most):
     def at(coordinator, step):

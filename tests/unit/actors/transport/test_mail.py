@@ -46,6 +46,7 @@ def test_messages_arrive_as_they_were():
     assert mail.read_orders(records.write_reply(ORDERS)) == ORDERS
 
 
+@pytest.mark.slow
 @SEEDED
 @given(st.integers(0, 400), st.integers(0, 8), st.binary(max_size=4))
 def test_any_damage_to_an_outbox_is_refused_or_harmless(start, length, inserted):

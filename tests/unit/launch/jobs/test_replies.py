@@ -53,6 +53,7 @@ def cut(error):
 FILES = {"result/m/a": b"first", "result/m/below/b": b"second"}
 
 
+@pytest.mark.slow
 def test_a_result_arrives_in_bounded_memory_and_notes_stay_out_of_the_output(tmp_path, capsys):
     server = Dashboard(FILES | {"result/m/large": bytes(24 << 20)})
     tracemalloc.start()

@@ -260,6 +260,7 @@ def test_the_advice_to_resume_has_the_working_directory(head):
     assert advice.split()[3:] == ["--working-dir", ".", "--address", ADDRESS] and head.package is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ignore_file", "pattern", "sent"),
     [

@@ -144,6 +144,7 @@ def test_no_key_makes_a_site_open_what_is_not_the_runs(key, tmp_path, marking, o
     assert not opened and not marking.flag.exists() and not (cache_root() / "code").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", with_role(Role.PLACE, Role.LEAD))
 def test_a_site_has_its_own_value_or_refuses(key, tmp_path):
     try:

@@ -112,6 +112,7 @@ def test_a_site_uses_its_own_paths_whatever_the_run_names(site, tmp_path):
     assert "rows.csv" not in dump(accepted.for_lead) and site.key not in dump(accepted.for_lead)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "of_site", "refusal"),
     [

@@ -329,6 +329,7 @@ def test_every_head_reads_the_schedule_and_the_growth(write: Write, form: list[s
     assert not changed(given, load(path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"max_steps": None}, {"max_steps": None, "num_train_epochs": 30}])
 def test_a_rendered_run_that_grows_ends_where_its_file_says(write: Write, keys: dict[str, Any]) -> None:
     path = Path(write(grow="replicas", **keys))
@@ -475,6 +476,7 @@ def test_a_default_rate_is_left_to_the_head_so_that_a_run_can_be_lengthened(writ
     assert inside["learning_rate"] is None and load(path).peak_rate == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [[], ["--plain"]])
 def test_a_run_in_a_bucket_has_no_volume_unless_one_is_named(write: Write, form: list[str]) -> None:
     path = write(output_dir="s3://bucket/runs/", run_name="a")

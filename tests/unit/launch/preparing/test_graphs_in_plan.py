@@ -29,6 +29,7 @@ def run(tmp_path):
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [ADAMW, {"trainable": "calibrated"}], ids=["adamw", "calibrated"])
 def test_the_plan_counts_the_graphs_of_replayed_passes(keys, run):
     replayed = run(dtype="auto", **keys)

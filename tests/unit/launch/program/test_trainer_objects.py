@@ -57,6 +57,7 @@ def test_a_trainers_defaults_mean_nothing():
     assert config_of(**unset).task.eval is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [

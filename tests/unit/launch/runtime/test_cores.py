@@ -60,6 +60,7 @@ def test_free_memory_is_within_the_limit_of_the_job_above_this_process(machine, 
     assert devices.free_host_bytes() == 700
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "environment", "threads", "is_said"),
     [
@@ -99,6 +100,7 @@ def test_a_run_that_is_started_again_keeps_its_threads(machine, keys, threads, t
     assert continued == [threads]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "replicas", "threads"),
     [

@@ -40,6 +40,7 @@ def machine(monkeypatch):
     return lambda count: monkeypatch.setattr(gpus, "local_gpus", lambda: count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "keys", "taken", "replicas"),
     [
@@ -138,6 +139,7 @@ def test_a_cluster_that_does_not_tell_its_gpus_gets_a_run_on_cpus_and_the_key_is
     assert "gpus_per_replica=1" in caplog.text
 
 
+@pytest.mark.slow
 def test_render_takes_gpus_that_a_flag_or_a_key_names(run_file):
     rendered = partial(render, run_file)
     assert rendered()[1]["gpus_per_replica"] == 0

@@ -38,6 +38,7 @@ def pasted(output):
     return shlex.split(line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "replicas", "line"),
     [

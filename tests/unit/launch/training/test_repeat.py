@@ -194,6 +194,7 @@ def test_files_of_an_upload_are_found_in_the_next_one(built, tmp_path, monkeypat
         train.resume(str(folder.path), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["resume", "or-resume"])
 def test_a_start_that_is_stopped_keeps_its_tokens_and_goes_on(built, tmp_path, monkeypatch, command):
     arguments = str(built.folder.config_path), ["run_name=a", f"output_dir={tmp_path}"]
@@ -286,12 +287,14 @@ def test_within_a_release_a_key_that_has_left_the_file_makes_another_run(continu
         continued(__version__, begun_with)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", ["batch_size=7", "task.max_length=11", "method=curvature", "learning_rate=0.5"])
 def test_a_written_key_must_be_that_of_a_run_of_another_release(continued, written):
     with pytest.raises(RunError, match="would become"):
         continued("0.1.0", BEGUN_WITH[0], written)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", ["batch_size=5", "task.max_length=9", "trainable=lora", "trainable.lora.r=3"])
 def test_a_written_key_leaves_the_other_keys_of_its_section_to_the_run(continued, written):
     assert not changed(*continued("0.1.0", [*BEGUN_WITH[0], "trainable.lora.lora_alpha=5"], written))

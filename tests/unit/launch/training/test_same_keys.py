@@ -30,6 +30,7 @@ def resumed(config, folder, *overrides):
     return load(folder / "config.yaml", overrides, stored=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [

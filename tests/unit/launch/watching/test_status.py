@@ -214,6 +214,7 @@ def test_a_run_is_followed_while_its_coordinator_does_not_answer(
     assert len(calls) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("verb", "arguments"), [("scale", [3]), ("stop", [])])
 @pytest.mark.parametrize("state", [{}, {"state": "stopped"}], ids=["new", "resumed"])
 def test_a_request_waits_for_a_coordinator_that_is_starting(folder, monkeypatch, verb, arguments, state):

@@ -99,6 +99,7 @@ def test_sketches_are_projections_of_the_gradient(kind, tmp_path):
         torch.testing.assert_close(tap.sketch, expected, rtol=0, atol=1e-4 * float(expected.abs().max()) + 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gpt2", "one block several times", "adapters of rank 1", "vocabulary in slices"])
 def test_products_in_batches_as_on_a_gpu_give_the_same_sketches(kind, tmp_path, monkeypatch):
     replica = Replica(model_of(kind, tmp_path), 5)

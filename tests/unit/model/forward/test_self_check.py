@@ -181,6 +181,7 @@ def test_rows_with_directions_of_their_own_where_that_is_right(loss: Any) -> Non
         agrees(model, replica, batch(length))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("core", "reason"),
     [

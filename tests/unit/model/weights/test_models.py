@@ -47,6 +47,7 @@ def logits(model: nn.Module, length: int = 8) -> torch.Tensor:
 # ---- what is loaded ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gpt2", "opt", "llama", "qwen3", "gemma", "mixtral"])
 def test_a_causal_model_is_that_of_transformers(tmp_path: Path, tiny_model: Any, kind: str) -> None:
     folder = tiny_model(kind, tmp_path)

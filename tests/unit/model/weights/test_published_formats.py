@@ -190,6 +190,7 @@ def test_fp8_with_one_scale_for_a_matrix_is_scaled(tmp_path: Path, family: str) 
     assert torch.equal(logits(loaded(quantized).model), logits(loaded(plain).model))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "keys", "words"),
     [

@@ -29,6 +29,7 @@ def squared_error(actual, expected):
     return (np.square(actual - expected).sum(1) / np.square(expected).sum(1)).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "of_normal_numbers"), [(1, 0.571), (2, 0.133), (4, 0.0117), (8, 0.00009)])
 def test_the_error_is_that_of_normal_numbers_and_averages_out(bits, of_normal_numbers):
     values = heavy_tailed(100)

@@ -81,6 +81,7 @@ def test_a_checkpoints_own_head_and_its_defaults_are_left_alone(tmp_path):
         assert new.trainable_file == old.trainable_file and new.replica.base_digest() == old.replica.base_digest()
 
 
+@pytest.mark.slow
 def test_defaults_follow_the_start_and_written_keys_stay(tmp_path, caplog):
     def config(**keys):
         return load(table_run(tmp_path, rows=160, **keys))
@@ -96,6 +97,7 @@ def test_defaults_follow_the_start_and_written_keys_stay(tmp_path, caplog):
     assert config(**CALIBRATED).peak_rate < config(model=str(own_head), **CALIBRATED).peak_rate / 3
 
 
+@pytest.mark.slow
 def test_the_probe_reads_a_bounded_sample(tmp_path, monkeypatch):
     monkeypatch.setattr(head_start, "PROBE_ROWS", 12)
     seen = []
@@ -105,6 +107,7 @@ def test_the_probe_reads_a_bounded_sample(tmp_path, monkeypatch):
     assert sum(len(batch["labels"]) for batch in seen) == 12
 
 
+@pytest.mark.slow
 def test_equal_rows_give_a_head_of_zeros(tmp_path, caplog):
     path = table_run(tmp_path, **ADAMW)
     write_csv(tmp_path / "train.csv", [row | {"text": "the same"} for row in labeled_rows(8)])

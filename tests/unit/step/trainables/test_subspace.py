@@ -86,6 +86,7 @@ def test_ranks_go_where_the_gradient_is() -> None:
     assert allocate_ranks(worth, 1000) == {"much": 4, "little": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "prompt_words", "answer_words", "bases", "count"),
     [
