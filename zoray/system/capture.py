@@ -18,10 +18,11 @@ import gc
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakSet
 
 import torch
@@ -64,7 +65,7 @@ class Graph:
 
     def __init__(self, call: Call, inputs: list[torch.Tensor], pool: Pool, pauses: bool = False) -> None:
         self._inputs = as_bytes(inputs)
-        with _Capture(pool, inputs).running(pauses) as self._segments:
+        with _experts_as_eagerly(), _Capture(pool, inputs).running(pauses) as self._segments:
             self._outputs = tree_map_only(torch.Tensor, torch.Tensor.contiguous, call(inputs))
         self._of_outputs = as_bytes(self._outputs)
 
@@ -95,6 +96,11 @@ def as_bytes(values: Any) -> list[torch.Tensor]:
     """Return the tensors among some values as bytes. One launch copies a list only if it has one dtype."""
     tensors = [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
     return [tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8) for tensor in tensors]
+
+
+def _experts_as_eagerly() -> AbstractContextManager[object]:
+    """Hide the capture from transformers, which would give a mixture of experts kernels with other bits."""
+    return patch("transformers.integrations.moe.is_cuda_stream_capturing", lambda: False, create=True)
 
 
 def is_capturing() -> bool:
