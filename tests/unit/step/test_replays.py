@@ -24,9 +24,6 @@ INTERPRETED = {
 OWN_LOGITS = {"Command A", "Gemma 3n", "Granite 3"}
 """Families that change their logits after the LM head, and so run eagerly."""
 
-WAITING = {"Gemma 3"}
-"""Families whose tiny model assigns through a mask, which the imitation takes for a wait."""
-
 
 def on_device(files, **environment):
     command = [*PYTHON, "-m", "tests.support.programs.imitated_graphs", *files]
@@ -65,8 +62,8 @@ def test_each_family_has_the_eager_bits_with_graphs(family, tmp_path):
     (result,) = on_device([write(tmp_path / "run", keys, longest=1)])
     assert not result["faults"], result["faults"][0]
     assert has_the_eager_bits(result)
-    assert len(about_graphs(result)) == (family in WAITING)
-    assert (result["replayed"]["graphs"] > 1) == (family not in WAITING | OWN_LOGITS)  # one is that of the message
+    assert not about_graphs(result)
+    assert (result["replayed"]["graphs"] > 1) == (family not in OWN_LOGITS)  # one is that of the message
     assert not [warning for warning in result["replayed"]["warnings"] if "GPU kernels" in warning]
 
 
