@@ -98,7 +98,7 @@ def test_a_stored_run_evaluates(runs, name, capsys):
     assert result["loss"] == pytest.approx(RUNS[name].get("loss", last["loss"]), abs=0.02 if is_coarse else 1e-3)
 
 
-@pytest.mark.every(8)
+@pytest.mark.every(7)
 @pytest.mark.parametrize(
     "name",
     [
@@ -111,8 +111,6 @@ def test_a_stored_run_evaluates(runs, name, capsys):
         "v3-adamw",
         "v3-classifier",
         "v3-dpo",
-        "v3-policy",
-        "v4-episodes",
         "v5-calibrated",
         "v6-found-rate",
         "v6-head",
@@ -130,7 +128,7 @@ def test_a_stored_run_evaluates(runs, name, capsys):
     ],
 )
 def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
-    """They depend on the run's tokens and samples, and from the second step on on its gradients."""
+    """They depend on the run's tokens, and later on its gradients. Runs that sample get other samples in 0.11.0."""
     folder, config, ledger = open_run(name, str(runs))
     # As in a resume: another LAPACK would give calibrated factors other signs.
     run = LocalRun(config, trainable_file=folder.read_trainable_file(ledger))
