@@ -3,6 +3,9 @@
 The tasks reserve no CPU: the run's replicas may hold them all, and are idle until the data are ready. So this module
 places the tasks, one for each CPU of a machine. A piece whose task fails is tokenized by the replica itself. That
 raises the error of a bad row as a small file would, and a machine that is lost costs only time.
+
+A task that is no longer needed runs to its end. If it were cancelled just as Ray sends it to a worker, Ray would abort
+the replica's process.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ import os
 import pickle
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -71,13 +73,11 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
     def take_oldest() -> bytes:
         piece, node, call = pending.popleft()
         if node in failed:
-            ray.cancel(call, force=True)
             return job(piece)
         try:
             with pulse.waiting(_TASK_TIMEOUT):
                 draft: bytes = ray.get(call, timeout=_TASK_TIMEOUT)
         except RayError as error:
-            ray.cancel(call, force=True)
             draft = job(piece)
             failed.add(node)
             cause = reason(getattr(error, "cause", None) or error)
@@ -86,23 +86,18 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
         free.append(node)
         return draft
 
-    try:
-        for piece in pieces:
-            while pending and failed.issuperset(free):
-                yield take_oldest()
-            while free and free[0] in failed:
-                free.popleft()
-            if not free:
-                yield job(piece)
-                continue
-            node = free.popleft()
-            pending.append(_Sent(piece, node, task.options(**_placed_on(node)).remote(recipe, pickle.dumps(piece))))
-        while pending:
+    for piece in pieces:
+        while pending and failed.issuperset(free):
             yield take_oldest()
-    finally:
-        for sent in pending:
-            with suppress(RayError):
-                ray.cancel(sent.call)
+        while free and free[0] in failed:
+            free.popleft()
+        if not free:
+            yield job(piece)
+            continue
+        node = free.popleft()
+        pending.append(_Sent(piece, node, task.options(**_placed_on(node)).remote(recipe, pickle.dumps(piece))))
+    while pending:
+        yield take_oldest()
 
 
 def _slots() -> list[str]:
