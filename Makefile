@@ -26,7 +26,7 @@ QUICK_WORKERS ?= 2
 SLOW_WORKERS ?= 3
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
-test test-slow test-release release-marked test-environments test-vllm cluster lowest newest: export RAY_worker_niceness = 0
+test test-slow test-release release-marked release-cluster test-environments test-vllm cluster lowest newest: export RAY_worker_niceness = 0
 
 .PHONY: help .venv install quickstart quickstart-reward \
 	test test-slow test-release test-environments lowest newest vllm test-vllm \
@@ -64,10 +64,14 @@ test-slow: .venv/.stamp ## the other tests of every change, also on several Ray 
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)" $(TESTS)
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: several hours
-	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-environments lowest newest release-pods
+	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked release-cluster test-environments lowest newest release-pods
 
 release-marked: .venv/.stamp
-	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments $(TESTS)
+	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/cluster --ignore tests/environments $(TESTS)
+
+# One at a time: three clusters on two cores starve each other, until Ray's nodes fail to start.
+release-cluster: .venv/.stamp
+	$(PYTEST) -m "release and not gpu" tests/cluster
 
 # In a folder that only these tests see. The file has all that the packages need beyond .venv.
 .venv/environments/.stamp: tests/environments/requirements.txt .venv/.stamp

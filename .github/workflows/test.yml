@@ -80,9 +80,9 @@ jobs:
       matrix:
         include: # the parts of `make test-release`, and schedules from new seeds
           - {target: release-marked, tests: tests/unit}
-          - {target: release-marked, tests: tests/cluster}
+          - {target: release-cluster}
           - {target: release-marked, tests: tests/benchmarks}
-          - {target: release-marked, tests: --ignore tests/unit --ignore tests/cluster --ignore tests/benchmarks}
+          - {target: release-marked, tests: --ignore tests/unit --ignore tests/benchmarks}
           - {target: test-environments}
           - {target: lowest}
           - {target: newest}
