@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 
 import pytest
 import yaml
@@ -15,7 +14,7 @@ from launch.results.export import export
 from launch.results.stored import open_run
 from launch.training.train import resume
 from tests.compatibility.stored import RUNS, exported, longer, runnable, verified
-from tests.support.commands import ZORAY
+from tests.support.commands import shell, start
 from tests.support.without_ray import without_ray
 from zoray.config import load
 from zoray.errors import ConfigError, LedgerError, RunError, ZorayError
@@ -109,19 +108,22 @@ def test_other_data_at_the_first_resume_get_one_warning_with_a_way_back(runs):
 
 @pytest.mark.release
 def test_each_site_has_its_own_record(runs, capsys):
-    def resume_sites(steps):
-        command = [*ZORAY, "resume", "v3-sites", longer("v3-sites", steps)]
-        done = subprocess.run(command, cwd=runs, capture_output=True, text=True, timeout=300)
-        return done.returncode, " ".join((done.stdout + done.stderr).split())
-
     edit(runs / "data" / "text-eval.jsonl")
-    status, said = resume_sites(1)
-    assert status == 0 and "data of site south have" in said and "data of site north have" not in said, said
+    said = " ".join(shell(f"zoray resume v3-sites {longer('v3-sites', 1)} 2>&1", runs).split())
+    assert "data of site south have" in said and "data of site north have" not in said, said
     digests = verified(runs / "v3-sites", capsys)
     assert digests[3] == RUNS["v3-sites"]["digest"] != digests[4]
+
+    # If the other site has joined first, the run waits for this one. Otherwise it ends.
     edit(runs / "data" / "text.jsonl")
-    status, said = resume_sites(2)
-    assert status != 0 and "sites.north.train" in said and OTHER_CHECKSUM not in said, said
+    with start(runs, "resume", "v3-sites", longer("v3-sites", 2)) as resumed:
+        said = ""
+        while "sites.north.train" not in said and (line := resumed.stdout.readline()):
+            said += line
+        resumed.terminate()
+        resumed.communicate()
+    assert "sites.north.train" in said and OTHER_CHECKSUM not in said, said
+    assert verified(runs / "v3-sites", capsys) == digests
 
 
 def test_a_resumed_run_is_copied_compacted_and_deleted(runs, tmp_path, capsys):
