@@ -12,6 +12,7 @@ the coordinator imports these modules too.
 
 from __future__ import annotations
 
+import atexit
 import functools
 import gc
 import logging
@@ -232,6 +233,7 @@ def _import_libraries() -> None:
         import transformers.modeling_utils  # noqa: F401
     finally:
         gc.freeze()  # modules live as long as the process, so later collections can skip them
+        atexit.register(gc.unfreeze)  # or Triton lists each of its objects as a leak at the exit
         gc.enable()
 
 
